@@ -17,6 +17,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("core", "security", "consensus", "mesh", "ops")
 WITH_README = (*PACKAGES, "native", "benchmarks", "examples", "integration", "helm", "tools")
 TOP = Path("mesh/python/meshfold/__init__.py")
+VAGUE_NAMES = ("one", "found")
 
 FILE_LINES_MAX = 800
 #: A function should fit on a screen. Its docstring does not count.
@@ -168,6 +169,26 @@ def class_sizes(root: Path, paths: list[Path]) -> Iterator[str]:
             count = len(attributes(node, with_fields=not is_struct))
             if count > ATTRIBUTES_MAX:
                 yield f"{path}:{node.lineno}: {node.name} has {count} attributes, the maximum is {ATTRIBUTES_MAX}: split it by job"
+
+
+def variable_names(root: Path, paths: list[Path]) -> Iterator[str]:
+    """Check that no variable in a function of the product has a name that says nothing."""
+    for path, tree in trees(root, [path for path in paths if is_public(path)]):
+        functions = [
+            node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        ]
+        for node in (node for function in functions for node in ast.walk(function)):
+            if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store) and node.id in VAGUE_NAMES:
+                yield f"{path}:{node.lineno}: name `{node.id}` for what it holds"
+
+
+def class_names(root: Path, paths: list[Path]) -> Iterator[str]:
+    """Check that no two classes of mesh and ops have the same name, unless they are private."""
+    homes: dict[str, Path] = {}
+    for path, tree in trees(root, [path for path in paths if path.as_posix().startswith(SMALL_CLASSES)]):
+        for name in (node.name for node in tree.body if isinstance(node, ast.ClassDef)):
+            if not name.startswith("_") and homes.setdefault(name, path) != path:
+                yield f"{path}: {homes[name]} has a class {name}, too"
 
 
 def top_package(root: Path, paths: list[Path]) -> Iterator[str]:
@@ -339,6 +360,8 @@ CHECKS: tuple[Check, ...] = (
     file_sizes,
     function_sizes,
     class_sizes,
+    class_names,
+    variable_names,
     top_package,
     assignments,
     typed,

@@ -53,6 +53,15 @@ def test_a_task_without_an_owner_is_found(tmp_path: Path) -> None:
     assert not found(tidy.owned_tasks, tmp_path, tidy.REPLY, bare)
 
 
+def test_names_that_say_nothing_and_classes_of_the_same_name_are_found(tmp_path: Path) -> None:
+    module = "mesh/python/meshfold/mesh/a.py"
+    assert found(tidy.variable_names, tmp_path, module, "def f():\n    return [one for one in table]\n")
+    assert not found(tidy.variable_names, tmp_path, module, "class Row:\n    found: bool\n")
+    other = Path("mesh/python/meshfold/mesh/b.py")
+    (tmp_path / other).write_text("class Row: ...\n")
+    assert list(tidy.class_names(tmp_path, [Path(module), other]))
+
+
 def test_unrelated_variables_in_one_assignment_are_found(tmp_path: Path) -> None:
     assert found(tidy.assignments, tmp_path, "a.py", "low, high = 0, 9\n")
     assert not found(tidy.assignments, tmp_path, "a.py", "low, high = high, low\n")

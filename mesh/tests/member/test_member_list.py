@@ -7,7 +7,7 @@ import random
 
 import pytest
 from meshfold.core.errors import FrameRejected, GrantDenied, GrantRevoked
-from meshfold.mesh.member.member_list import Changes, Entry, MemberList
+from meshfold.mesh.member.member_list import Changes, ListedMember, MemberList
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence.member_subscriber import MemberSubscriber
 from meshfold.mesh.protocol.discovery import ALIVE, ListPosition, MemberChanges
@@ -28,7 +28,7 @@ def test_a_copy_catches_up_after_late_and_repeated_changes_of_several_voters(
     sent: list[Changes] = []
     for step in range(2000):
         voter = voters[chance.random() < 0.1]
-        members = {tag: Entry("silent", chance.choice("xy")) for tag in chance.sample("abcdefgh", 6)}
+        members = {tag: ListedMember("silent", chance.choice("xy")) for tag in chance.sample("abcdefgh", 6)}
         voter.update(members)
         sent.append(voter.changes(copy.id, copy.version))
         copy.apply(chance.choice(sent[-4:]))

@@ -8,7 +8,7 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import TooLarge, WiringError
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
-from meshfold.mesh.protocol.problem import Kind
+from meshfold.mesh.protocol.problem import ProblemKind
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.route_rows import ROWS, SECTIONS, AskRows
 from waiting import WAIT_S, until
@@ -28,9 +28,9 @@ async def test_a_report_has_exact_totals_and_the_rows_come_in_pages(
             hub.share(r)
         report = await operator.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)
         assert (report.shared, report.totals.pending) == (len(streams), 20 * len(streams))
-        assert sum(problem.count for problem in report.problems if problem.kind == Kind.BACKLOG) == len(
-            ROUTES
-        )
+        assert sum(
+            problem.count for problem in report.problems if problem.kind == ProblemKind.BACKLOG
+        ) == len(ROUTES)
         assert len(msgspec.json.encode(report)) < 8 * 1024
 
         first = await operator.query(ROWS, AskRows(SECTIONS), node="hub", timeout=WAIT_S)

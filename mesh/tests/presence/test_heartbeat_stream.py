@@ -14,7 +14,13 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected
 from meshfold.core.ports import Message
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.presence.heartbeat_stream import NAMES_MAX, PULSE, SIGN_MS, StreamReader, StreamWriter
+from meshfold.mesh.presence.heartbeat_stream import (
+    NAMES_MAX,
+    PULSE,
+    SIGN_MS,
+    HeartbeatReader,
+    HeartbeatWriter,
+)
 from meshfold.mesh.protocol import paging
 from meshfold.mesh.protocol.records import Heartbeat
 from meshfold.security import CLOCK_MS_MAX
@@ -40,8 +46,8 @@ def in_order(heartbeat: Heartbeat) -> Heartbeat:
 def test_a_reader_has_the_whole_heartbeat_or_knows_that_it_has_not(
     steps: list[tuple[tuple[int, ...], int]],
 ) -> None:
-    writer = StreamWriter()
-    reader = StreamReader(heartbeat(0), 0)
+    writer = HeartbeatWriter()
+    reader = HeartbeatReader(heartbeat(0), 0)
     missed = False
     for counter, (counts, lost) in enumerate(steps, 1):
         with mock.patch.object(paging, "PAGE_ROUTES_MAX", 1):
@@ -55,7 +61,7 @@ def test_a_reader_has_the_whole_heartbeat_or_knows_that_it_has_not(
             if place == lost:
                 missed = True
             elif not message.base:
-                reader = StreamReader(message, 0)
+                reader = HeartbeatReader(message, 0)
                 missed = False
             else:
                 assert reader.take_changes(message, 0) != missed
@@ -64,7 +70,7 @@ def test_a_reader_has_the_whole_heartbeat_or_knows_that_it_has_not(
 
 
 def test_a_broker_cannot_keep_a_node_alive() -> None:
-    writer = StreamWriter()
+    writer = HeartbeatWriter()
     whole, pulse, changes, renewed = (
         writer.shorten(heartbeat(counter, 0, count), now_ms, 0)
         for counter, (count, now_ms) in enumerate([(1, 0), (1, 0), (2, 0), (2, SIGN_MS)])
@@ -72,7 +78,7 @@ def test_a_broker_cannot_keep_a_node_alive() -> None:
     assert isinstance(whole, list) and isinstance(pulse, bytes)
     assert isinstance(changes, list) and [(len(part.routes), part.grants) for part in changes] == [(1, [])]
     assert isinstance(renewed, list) and [part.routes for part in renewed] == [[]]
-    reader = StreamReader(whole[0], 0)
+    reader = HeartbeatReader(whole[0], 0)
     assert not reader.take_pulse(PULSE + bytes(32), 0)
     assert not reader.take_pulse(pulse, CLOCK_MS_MAX + 1)
     assert [reader.take_pulse(pulse, 0) for _ in range(2)] == [True, False]
@@ -81,7 +87,7 @@ def test_a_broker_cannot_keep_a_node_alive() -> None:
 @pytest.mark.parametrize("field", ["reads", "gone"])
 def test_changes_cannot_make_a_heartbeat_grow_without_limit(field: str) -> None:
     first = structs.replace(heartbeat(1), anchor=b"a")
-    reader = StreamReader(first, 0)
+    reader = HeartbeatReader(first, 0)
     with pytest.raises(FrameRejected, match="more than"):
         for names in paging.pages([f"d {number}" for number in range(NAMES_MAX + 1)]):
             assert reader.take_changes(structs.replace(first, base=b"a", more=True, **{field: names}), 0)

@@ -8,10 +8,10 @@ from healthy_node import CONTROL, FLOW, QUEUE, well
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.findings import backlog_problems, findings
-from meshfold.mesh.protocol.flow_totals import Totals, readings_of, totals_of
+from meshfold.mesh.protocol.flow_totals import FlowTotals, readings_of, totals_of
 from meshfold.mesh.protocol.leaders import groups_of
-from meshfold.mesh.protocol.problem import LISTED_MAX, ROUTES_LISTED_MAX, Kind, Problem, shortlist
-from meshfold.mesh.protocol.report import REPORT, Disk, Report, SavedTask, TaskRow, VoterReport
+from meshfold.mesh.protocol.problem import LISTED_MAX, ROUTES_LISTED_MAX, Problem, ProblemKind, shortlist
+from meshfold.mesh.protocol.report import REPORT, DiskSpace, Report, SavedTask, TaskRow, VoterReport
 from meshfold.mesh.protocol.route_rows import Rows
 from msgspec.structs import replace
 
@@ -27,19 +27,21 @@ def test_a_mesh_that_is_well_has_no_problem() -> None:
 @pytest.mark.parametrize(
     ("report", "kind", "severity"),
     [
-        (well("edge", grants=0), Kind.GRANTS, "error"),
-        (well("edge", connected=False), Kind.BROKER, "error"),
-        (well("edge", echo_age_s=9.0), Kind.PROGRESS, "error"),
-        (well("edge", disk=Disk(2**20, 2**34)), Kind.DISK, "error"),
-        (well("edge", delay_ms=900), Kind.LOAD, "warning"),
-        (well("edge", failures=3), Kind.FAILURES, "warning"),
-        (well("edge", spans={"dropped": 1}), Kind.SPANS, "warning"),
-        (well("edge", totals=Totals(unexplained=1)), Kind.UNEXPLAINED, "warning"),
-        (well("edge", work=[TaskRow("j", "sums", "main", {"missed": 2}, {})]), Kind.TASKS, "warning"),
-        (well("edge", campaigns={"line-7": 9.0}), Kind.VOTERS, "error"),
+        (well("edge", grants=0), ProblemKind.GRANTS, "error"),
+        (well("edge", connected=False), ProblemKind.BROKER, "error"),
+        (well("edge", echo_age_s=9.0), ProblemKind.PROGRESS, "error"),
+        (well("edge", disk=DiskSpace(2**20, 2**34)), ProblemKind.DISK, "error"),
+        (well("edge", delay_ms=900), ProblemKind.LOAD, "warning"),
+        (well("edge", failures=3), ProblemKind.FAILURES, "warning"),
+        (well("edge", spans={"dropped": 1}), ProblemKind.SPANS, "warning"),
+        (well("edge", totals=FlowTotals(unexplained=1)), ProblemKind.UNEXPLAINED, "warning"),
+        (well("edge", work=[TaskRow("j", "sums", "main", {"missed": 2}, {})]), ProblemKind.TASKS, "warning"),
+        (well("edge", campaigns={"line-7": 9.0}), ProblemKind.VOTERS, "error"),
     ],
 )
-def test_a_figure_out_of_bounds_is_one_problem_of_its_node(report: Report, kind: Kind, severity: str) -> None:
+def test_a_figure_out_of_bounds_is_one_problem_of_its_node(
+    report: Report, kind: ProblemKind, severity: str
+) -> None:
     (problem,) = findings({"hub": well(), "edge": report}, (), ["hub"])
     assert (problem.kind, problem.node, problem.severity) == (kind, "edge", severity)
     assert "edge" in problem.text
@@ -54,10 +56,10 @@ def test_a_node_that_does_not_answer_is_a_problem_and_errors_come_first() -> Non
 
 
 def test_what_a_node_says_is_wrong_with_others_stands_under_its_name() -> None:
-    hub = well(problems=[Problem(Kind.SILENT, "edge", "", "edge is silent")])
+    hub = well(problems=[Problem(ProblemKind.SILENT, "edge", "", "edge is silent")])
     lies = [
-        Problem(Kind.VOTERS, "hub", "", "voter hub is lost"),
-        Problem(Kind.NODE, "", "", "intruder: no room"),
+        Problem(ProblemKind.VOTERS, "hub", "", "voter hub is lost"),
+        Problem(ProblemKind.NODE, "", "", "intruder: no room"),
     ]
     problems = findings({"hub": hub, "intruder": well("intruder", problems=lies)}, (), ["hub"])
     assert [(problem.kind, problem.node, problem.text) for problem in problems] == [
@@ -68,7 +70,7 @@ def test_what_a_node_says_is_wrong_with_others_stands_under_its_name() -> None:
 
 
 def test_a_node_that_answers_is_not_called_silent() -> None:
-    hub = well(problems=[Problem(Kind.SILENT, "edge", "", "edge is silent", "retire it")])
+    hub = well(problems=[Problem(ProblemKind.SILENT, "edge", "", "edge is silent", "retire it")])
     assert lines(hub) == ["edge is silent; retire it"]
     (line,) = lines(hub, well("edge"))
     assert line.startswith("hub gets no heartbeats from edge, although edge answers") and "retire" not in line
@@ -101,11 +103,13 @@ def test_the_reports_of_one_process_say_nothing_about_the_voters() -> None:
 
 def test_a_report_lists_some_problems_of_each_kind_and_counts_the_others() -> None:
     slow = [replace(FLOW, route=f"edge/plant/tag-{number}", pending=10**6) for number in range(1000)]
-    warnings = [Problem(Kind.APP, "hub", str(number), "slow", "", "warning") for number in range(100)]
-    error = Problem(Kind.APP, "hub", "db", "down")
-    listed = shortlist("hub", [*backlog_problems("hub", Rows(flow=slow)), *warnings, error], {Kind.NODE: 7})
+    warnings = [Problem(ProblemKind.APP, "hub", str(number), "slow", "", "warning") for number in range(100)]
+    error = Problem(ProblemKind.APP, "hub", "db", "down")
+    listed = shortlist(
+        "hub", [*backlog_problems("hub", Rows(flow=slow)), *warnings, error], {ProblemKind.NODE: 7}
+    )
     assert error in listed and len(listed) == (ROUTES_LISTED_MAX + 1) + (LISTED_MAX + 1) + 1
-    for kind, count in ((Kind.BACKLOG, 1000), (Kind.APP, 101), (Kind.NODE, 7)):
+    for kind, count in ((ProblemKind.BACKLOG, 1000), (ProblemKind.APP, 101), (ProblemKind.NODE, 7)):
         assert sum(problem.count for problem in listed if problem.kind == kind) == count
 
 

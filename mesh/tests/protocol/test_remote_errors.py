@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from meshfold.core import errors
 from meshfold.core.errors import FrameRejected, MeshfoldError, SecurityError, TransportTimeout
-from meshfold.mesh.protocol.records import Answer, decode, encode
+from meshfold.mesh.protocol.records import AnswerMessage, decode, encode
 from meshfold.mesh.protocol.remote_errors import ITEMS_MAX, MESSAGE_CHARS_MAX, VALUE_CHARS_MAX
 
 FIELDS = {"because": "full", "limit": 2**40, "share": 0.5, "sure": True, "leader": None, "taints": ("a", "b")}
@@ -14,7 +14,7 @@ FIELDS = {"because": "full", "limit": 2**40, "share": 0.5, "sure": True, "leader
 
 def received(data: bytes) -> MeshfoldError:
     """The error in an encoded answer."""
-    record = decode(data, Answer).error
+    record = decode(data, AnswerMessage).error
     assert record is not None
     return record.to_error()
 
@@ -31,7 +31,7 @@ def test_every_error_arrives_with_its_class_fields_and_fix(name: str) -> None:
         sent = FrameRejected("limit", "too many", **FIELDS)
     else:
         sent = kind("it failed", fix="try this", **FIELDS)
-    arrived = received(encode(Answer.refusing(sent)))
+    arrived = received(encode(AnswerMessage.refusing(sent)))
     assert type(arrived) is kind
     assert (str(arrived), arrived.what, arrived.fix) == (str(sent), sent.what, sent.fix)
     assert arrived.fields == sent.fields
@@ -75,4 +75,4 @@ def test_what_a_peer_sends_is_cut_to_size() -> None:
 
 def test_an_error_can_be_sent_whatever_it_holds() -> None:
     sent = errors.ConfigError("the file \udcff", item=int, size=10**30)
-    assert received(encode(Answer.refusing(sent))).fields == {"item": "<class 'int'>", "size": None}
+    assert received(encode(AnswerMessage.refusing(sent))).fields == {"item": "<class 'int'>", "size": None}

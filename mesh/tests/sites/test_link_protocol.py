@@ -15,12 +15,12 @@ from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.messages import (
     RANGES_MAX,
     Data,
+    LaneReceipt,
     Mark,
     Message,
     Offer,
     Packet,
     Parcel,
-    Receipt,
     Signed,
     decode,
     encode,
@@ -194,7 +194,7 @@ def test_impossible_statements_of_the_other_end_are_refused() -> None:
         huge = Offer(bytes(8), 1, "x", False, Mark(2**62), Mark())
         tunnel = sim.b.tunnel
         for message in (
-            Receipt(bytes(8), 1, Mark()),
+            LaneReceipt(bytes(8), 1, Mark()),
             Signed(b"short"),
             Signed(tunnel.sign(encode(huge))),
             [3, 1],
@@ -342,7 +342,7 @@ def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
                     mark(),
                     number(),
                 ),
-                Receipt(
+                LaneReceipt(
                     ours.id, asked, rng.choice((mark(), ours.floor, ours.head)), number(), early, number()
                 ),
             )

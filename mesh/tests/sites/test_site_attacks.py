@@ -21,7 +21,7 @@ from meshfold.mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
 from meshfold.mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.protocol.site_names import mirror_of
-from meshfold.mesh.protocol.store import DURABLE_CHECK, Check
+from meshfold.mesh.protocol.store import DURABLE_CHECK, CheckStream
 from meshfold.mesh.sites import link as link_module
 from meshfold.mesh.sites.messages import Ask
 from meshfold.mesh.sites.queries import SiteQueries
@@ -84,7 +84,7 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
         async with bergen.node("outsider") as spy:
             assert await learned(spy, events[0].id) == set()
             with pytest.raises(GrantDenied):
-                await spy.query(DURABLE_CHECK, Check([]), node="hub", timeout=WAIT_S)
+                await spy.query(DURABLE_CHECK, CheckStream([]), node="hub", timeout=WAIT_S)
 
         granted = await grant(bergen, operator, "outsider", READING, MIRROR)
         async with bergen.node("outsider") as spy:

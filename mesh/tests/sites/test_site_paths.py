@@ -36,7 +36,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.protocol.store import Checked
 from meshfold.mesh.sites import invitation
-from meshfold.mesh.sites.importer import Importer
+from meshfold.mesh.sites.importer import LaneImporter
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.relay_connection import SUBJECTS_DENIED
 from meshfold.mesh.transport import Login, NatsTransport
@@ -235,9 +235,9 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
 ) -> None:
     """Intervals are counted, not timed. The first one may have begun before the loss."""
     losses = list[int]()
-    check = Importer.check
+    check = LaneImporter.check
 
-    def once_in_each_interval(importer: Importer, asked: list[tuple[int, bytes]], found: Checked) -> None:
+    def once_in_each_interval(importer: LaneImporter, asked: list[tuple[int, bytes]], found: Checked) -> None:
         check(importer, asked, found)
         losses.append(importer._journal.totals.refills + (importer._lane.place != found.generation.encode()))
 
@@ -261,7 +261,7 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
     async def count_nothing(*_: object) -> None:
         pass
 
-    monkeypatch.setattr(Importer, "check", once_in_each_interval)
+    monkeypatch.setattr(LaneImporter, "check", once_in_each_interval)
     async with (
         pair(tmp_path, relay) as (oslo, bergen),
         oslo.node("edge") as edge,

@@ -31,7 +31,7 @@ from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, DURABLE_TRIM, Purge, Trim
 from meshfold.mesh.store import Retention, entry_reader, outgoing, sealing_queue, writer
-from meshfold.mesh.store.entry import LABEL_HEADER, Envelope, Label, pack
+from meshfold.mesh.store.entry import LABEL_HEADER, EntryHeader, Label, pack
 from meshfold.mesh.transport.broker import server as embedded
 from meshfold.mesh.voter.store import keeper, scrubber
 from meshfold.ops.cli.store_check import inspect_store, judge_store
@@ -290,7 +290,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
             batch = tap.drain()
             parts = parts_of(spare)
             assert batch is not None
-            entry = pack(log.seal(COUNTS, batch, parts.me.clock.stamp(), Envelope()))
+            entry = pack(log.seal(COUNTS, batch, parts.me.clock.stamp(), EntryHeader()))
         await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         # With the broker's help it stores a frame from before the revocation, with a valid label.
         broker = wide_open(mesh)

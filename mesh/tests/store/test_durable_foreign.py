@@ -27,7 +27,7 @@ from meshfold.mesh.transport.nats import NatsTransport
 from meshfold.mesh.voter.store import held_entries, keeper, ledger
 from meshfold.mesh.voter.store.foreign import BURST_MIN, patterns_of
 from meshfold.mesh.voter.store.store_times import StoreTimes
-from meshfold.mesh.voter.store.stream import Stream
+from meshfold.mesh.voter.store.stream import StoreStream
 from node_parts import parts_of
 from open_broker import wide_open
 from store_faults import MIB, api, confirmed, state_of, stream_shrinks
@@ -269,7 +269,7 @@ async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_aga
     async with mesh.node("hub") as hub:
         with pytest.MonkeyPatch.context() as damaged:
             answers = iter([0])
-            damaged.setattr(Stream, "entries", AsyncMock(side_effect=lambda *_: next(answers, 1)))
+            damaged.setattr(StoreStream, "entries", AsyncMock(side_effect=lambda *_: next(answers, 1)))
             await loss_is_noticed(hub)
         await contractor.send_junk()
         await only_events_are_left(mesh, hub, [1, 2])

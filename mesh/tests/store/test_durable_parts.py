@@ -15,10 +15,10 @@ from meshfold.core.errors import FrameRejected, StoreUnavailable, TransportTimeo
 from meshfold.mesh.protocol.store import Anchor, StoreSummary
 from meshfold.mesh.store import Position, Retention, StoredBatch
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
-from meshfold.mesh.store.local_store import LocalStore, Totals
+from meshfold.mesh.store.local_store import LocalStore, OutboxTotals
 from meshfold.mesh.store.row_log import BLOCK_BYTES, Row
 from meshfold.mesh.store.values import Values
-from meshfold.mesh.voter.store.usage import SPANS_MAX, Usage
+from meshfold.mesh.voter.store.usage import SPANS_MAX, RouteUsage
 from meshfold.ops.cli.store_check import StoreState, judge_store
 from meshfold.security import NodeKeys
 from meshfold.security.stored import Attestation
@@ -43,7 +43,7 @@ def test_a_position_has_exactly_the_numbers_that_were_added(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_usage_counts_what_is_above_its_floor_and_keeps_the_limits(seed: int) -> None:
     chance = random.Random(seed)
-    usage = Usage("")
+    usage = RouteUsage("")
     stored = dict[int, tuple[int, int]]()
     retention = Retention(chance.uniform(50, 500), chance.randint(5000, 50_000), chance.randint(200, 2000))
     for seq in range(1, 800):
@@ -81,7 +81,7 @@ async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
         await store.write([row, row._replace(route="other")], {"note": b""} if chance.random() < 0.1 else {})
         if chance.random() < 0.15:
             last = number - chance.randrange(3)
-            gone = await store.evict("r", Totals(last), 1)
+            gone = await store.evict("r", OutboxTotals(last), 1)
             assert gone.events == sum(one.number <= last for one in model)
             del model[: gone.events]
         assert await store.rows("r", 0, 1 << 30) == await after_a_crash(folder) == model
@@ -129,7 +129,7 @@ async def test_calls_of_a_local_store_keep_their_order_behind_a_cancelled_write(
     await store.write(rows[:1], {})
     store.write(rows[1:2], {}).cancel()
     _, gone, _ = await asyncio.gather(
-        store.write(rows[2:], {}), store.evict("r", Totals(2), 1), store.close()
+        store.write(rows[2:], {}), store.evict("r", OutboxTotals(2), 1), store.close()
     )
     assert gone.events == 2
     assert await after_a_crash(folder) == rows[2:]

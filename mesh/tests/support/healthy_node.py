@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from meshfold.mesh.protocol.elections import GroupRow
-from meshfold.mesh.protocol.report import Disk, MemberRow, Report, VoterReport
+from meshfold.mesh.protocol.report import DiskSpace, MemberRow, Report, VoterReport
 from meshfold.mesh.protocol.route_rows import BridgeRow, FlowRow, Latencies, QueueRow, Rows
 from msgspec.structs import replace
 
@@ -68,7 +68,7 @@ WELL = Report(
     connected=True,
     echo_age_s=0.4,
     delay_ms=0,
-    disk=Disk(2**33, 2**34),
+    disk=DiskSpace(2**33, 2**34),
     grants=2,
     grants_expire_ms=5000,
     expires_ms={"identity": 9000},

@@ -26,7 +26,7 @@ from meshfold.mesh.protocol.flow_totals import ACCOUNTING
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.sites import LinkFolder, Rules
 from meshfold.mesh.sites.endpoint import Endpoint, Now
-from meshfold.mesh.sites.journal import Journal
+from meshfold.mesh.sites.journal import LinkJournal
 from meshfold.mesh.sites.messages import Parcel
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.broker import Permissions
@@ -68,7 +68,7 @@ class End:
         self.db.rollback()
         if from_backup:
             self.backup.backup(self.db)
-        self.journal = Journal(self.db)
+        self.journal = LinkJournal(self.db)
         self.tunnel = Tunnel(self.keys, self.card, SECRET, self._admit)
         self.endpoint = Endpoint(
             self.tunnel,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshfold.mesh import Node
 from meshfold.mesh.protocol.findings import findings
-from meshfold.mesh.protocol.problem import Kind
+from meshfold.mesh.protocol.problem import ProblemKind
 
 
 async def told_by(node: Node) -> list[str]:
@@ -12,7 +12,7 @@ async def told_by(node: Node) -> list[str]:
     return [problem.line for problem in (await node.report()).problems if problem.severity == "error"]
 
 
-async def found_at(node: Node, kind: Kind) -> str:
+async def found_at(node: Node, kind: ProblemKind) -> str:
     """The texts of the findings of one kind in the report of a node."""
     return "; ".join(
         problem.text for problem in findings({node.name: await node.report()}) if problem.kind == kind

@@ -21,7 +21,7 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.findings import bridge_problem
-from meshfold.mesh.protocol.problem import Kind, Problem
+from meshfold.mesh.protocol.problem import Problem, ProblemKind
 from meshfold.mesh.protocol.report import Report
 from meshfold.mesh.telemetry.health_pages import serve_health
 from meshfold.mesh.telemetry.health_server import CONNECTIONS_MAX, HealthServer, Page
@@ -48,7 +48,7 @@ def with_bridge(**changes: Any) -> Report:
 def test_a_voter_is_ready_only_while_it_takes_part_in_the_control_log() -> None:
     assert "[+] control log: takes part" in verdict()[1]
     trouble = Problem(
-        Kind.CONTROL_LOG, "hub", "", "voter hub takes no part: no leader of the voters is known"
+        ProblemKind.CONTROL_LOG, "hub", "", "voter hub takes no part: no leader of the voters is known"
     )
     ok, text = verdict(well(problems=[trouble]))
     assert not ok and f"[-] control log: {trouble.text}" in text and "[+] control log" not in text
@@ -80,7 +80,9 @@ def test_what_keeps_a_node_from_moving_events_makes_it_unready(report: Report, n
 
 
 def test_other_problems_are_listed_and_leave_a_node_ready() -> None:
-    report = well(delay_ms=900, problems=[Problem(Kind.APP, "hub", "db", "hub: the database\nis down")])
+    report = well(
+        delay_ms=900, problems=[Problem(ProblemKind.APP, "hub", "db", "hub: the database\nis down")]
+    )
     assert page_of("readyz", readiness_checks(report), verbose=False) == (
         True,
         "[!] problem: hub: the database is down\nreadyz: ok\n",

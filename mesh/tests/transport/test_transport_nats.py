@@ -19,7 +19,7 @@ from meshfold.core.errors import ConfigError, GrantDenied, TransportClosed
 from meshfold.core.ports import Message
 from meshfold.mesh.transport import Login, NatsTransport, tls_context
 from meshfold.mesh.transport.broker import BrokerAccounts, EmbeddedServer, Permissions
-from meshfold.mesh.transport.connection import Connection
+from meshfold.mesh.transport.connection import NatsConnection
 from plain_server import PlainServer, write_pair
 from waiting import until
 
@@ -650,15 +650,15 @@ async def test_a_client_returns_to_the_server_of_its_machine_only_when_that_has_
 ) -> None:
     config = 'server_name: {}\ncluster {{ name: c, listen: "127.0.0.1:-1", routes: [{}] }}\n'
     probes = list[bool]()
-    reaches = Connection.reaches
+    reaches = NatsConnection.reaches
     with socket.create_server(("127.0.0.1", 0)) as free:
         own_port = free.getsockname()[1]
 
-    async def recorded(probe: Connection, other: Connection, timeout_s: float) -> bool:
+    async def recorded(probe: NatsConnection, other: NatsConnection, timeout_s: float) -> bool:
         probes.append(await reaches(probe, other, timeout_s))
         return probes[-1]
 
-    monkeypatch.setattr(Connection, "reaches", recorded)
+    monkeypatch.setattr(NatsConnection, "reaches", recorded)
     monkeypatch.setattr("meshfold.mesh.transport.nats.RETURN_S", 0.05)
     for module in ("nats", "connection", "server_order"):
         monkeypatch.setattr(f"meshfold.mesh.transport.{module}.is_local", lambda url: f":{own_port}" in url)

@@ -20,7 +20,7 @@ from meshfold.mesh.member.enrolment.link_grants import link_capabilities
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.protocol.store import DURABLE_FOLLOW, Anchor, Follow
+from meshfold.mesh.protocol.store import DURABLE_FOLLOW, Anchor, FollowRoutes
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.voter.grant_expiry import ENDED
 from meshfold.mesh.voter.policy_rules import loses_rights, lost_paths
@@ -329,7 +329,7 @@ async def follow(mesh: LocalMesh, folder: MemberFolder, guest: Node) -> NatsTran
         f"{parts.connection.subjects.inbox(parts.me.identity.tag)}.{token}", lambda message: None
     )
     await listener.barrier()
-    query = Follow([COUNTS.address], token, Anchor(), since_ns=0)
+    query = FollowRoutes([COUNTS.address], token, Anchor(), since_ns=0)
     await parts_of(guest).voter_client.ask(DURABLE_FOLLOW, query, WAIT_S)
     return listener
 

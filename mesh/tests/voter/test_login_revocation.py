@@ -29,7 +29,7 @@ from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.mesh.transport.broker.jwt import _sign, key_text, mint_user
-from meshfold.mesh.transport.connection import Connection
+from meshfold.mesh.transport.connection import NatsConnection
 from meshfold.mesh.transport.login import check_login, login_faults
 from meshfold.ops.cli.mesh_checks import MeshState, login_check
 from meshfold.security import Grant
@@ -96,13 +96,13 @@ async def test_who_lost_its_last_grant_goes_on_to_ask_over_the_connection_it_has
 ) -> None:
     monkeypatch.setattr(credentials, "GRANTLESS_S", 0.01)
     opened: list[str] = []
-    connect = Connection.connect
+    connect = NatsConnection.connect
 
-    async def counting(connection: Connection) -> None:
+    async def counting(connection: NatsConnection) -> None:
         opened.append(connection._name)
         await connect(connection)
 
-    monkeypatch.setattr(Connection, "connect", counting)
+    monkeypatch.setattr(NatsConnection, "connect", counting)
     async with mesh.node("hub"), mesh.node("operator") as operator:
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
         async with Node.open("guest", context=folder.path / "context.json") as guest:

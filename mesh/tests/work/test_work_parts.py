@@ -23,14 +23,14 @@ from meshfold.core import (
 )
 from meshfold.core.errors import WiringError
 from meshfold.mesh.protocol.queues import LeaseQuery, Outcome, SettleQuery
-from meshfold.mesh.work.operators_task import Build, Wiring, singleton_spec
+from meshfold.mesh.work.operators_task import Build, OperatorWiring, singleton_spec
 from meshfold.mesh.work.placement import place
 from meshfold.mesh.work.queues.queue_task import QueueTask, queue_spec
 from meshfold.mesh.work.queues.settings import QueueSettings
-from meshfold.mesh.work.records import JournalState, Record
+from meshfold.mesh.work.records import JournalRecord, JournalState
 from meshfold.mesh.work.shuffle import Key, partitioned_specs
 from meshfold.mesh.work.task import TaskSpec
-from meshfold.mesh.work.task_graph import Head, TaskGraph
+from meshfold.mesh.work.task_graph import TaskGraph, TaskHead
 
 NUMBERS = route("hub", "in", "numbers", schema=Schema.int())
 MEANS = route("line", "out", "means", schema=Schema.float())
@@ -50,7 +50,7 @@ class Host:
         self.commit()
 
     def take_over(self) -> None:
-        head = Head.of(self.spec, self.parts, self.clock.now()[0])
+        head = TaskHead.of(self.spec, self.parts, self.clock.now()[0])
         self.graph = TaskGraph(self.spec, head, self.parts, self.clock, lambda task: {})
 
     def commit(self, after_s: float = 0.0) -> None:
@@ -69,16 +69,16 @@ class Host:
 
 
 def singleton(build: Build) -> TaskSpec:
-    return singleton_spec("test", Wiring.of("test", build, None), 1 << 20)
+    return singleton_spec("test", OperatorWiring.of("test", build, None), 1 << 20)
 
 
 def test_a_record_after_a_later_claim_does_not_count() -> None:
     state = JournalState()
-    assert state.apply(Record("snapshot", 1, 1, {"a": b"1", "b": b"1"}))
-    assert state.apply(Record("claim", 2))
-    assert not state.apply(Record("snapshot", 1, 2, {"a": b"deposed"}))
-    assert state.apply(Record("change", 2, 2, state.changes({"a": b"1", "c": b"2"})))
-    assert not state.apply(Record("change", 2, 4, {"a": b"after a gap"}))
+    assert state.apply(JournalRecord("snapshot", 1, 1, {"a": b"1", "b": b"1"}))
+    assert state.apply(JournalRecord("claim", 2))
+    assert not state.apply(JournalRecord("snapshot", 1, 2, {"a": b"deposed"}))
+    assert state.apply(JournalRecord("change", 2, 2, state.changes({"a": b"1", "c": b"2"})))
+    assert not state.apply(JournalRecord("change", 2, 4, {"a": b"after a gap"}))
     assert (state.parts, state.number, state.unreachable) == ({"a": b"1", "c": b"2"}, 2, 4)
 
 
@@ -153,7 +153,7 @@ def test_a_new_version_keeps_saved_values_although_its_routes_have_another_order
 
 
 def test_a_key_has_the_same_partition_however_it_is_computed() -> None:
-    wiring = Wiring.of("test", lambda graph: graph.connect(NUMBERS, TOTALS), None)
+    wiring = OperatorWiring.of("test", lambda graph: graph.connect(NUMBERS, TOTALS), None)
     source = Graph()
     events = [source.publish(NUMBERS, at, key=str(at)) for at in range(-20, 20)]
     ways: list[Key] = [None, value, int, str]

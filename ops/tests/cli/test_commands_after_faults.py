@@ -11,7 +11,7 @@ from lying import command
 from meshfold.core import Action, Schema, route
 from meshfold.core.errors import StoreUnavailable
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.problem import Kind
+from meshfold.mesh.protocol.problem import ProblemKind
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.store.entry_reader import EntryReader
 from meshfold.security import Capability
@@ -57,7 +57,7 @@ async def test_a_singleton_is_found_by_its_name_and_its_failures_outlast_a_takeo
         await eventually(lambda: parts_of(a).failover.task_rows()[0].counters["failed"])
         await first.close()
         await eventually(lambda: second.running)
-        assert "ratio/main: 1 exceptions" in await found_at(b, Kind.TASKS)
+        assert "ratio/main: 1 exceptions" in await found_at(b, ProblemKind.TASKS)
 
 
 async def test_the_command_does_not_publish_on_a_durable_route(mesh: LocalMesh) -> None:

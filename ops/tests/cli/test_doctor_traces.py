@@ -7,12 +7,12 @@ import socket
 import pytest
 from healthy_node import well
 from meshfold.mesh.protocol.findings import findings
-from meshfold.ops.cli.check import Check
+from meshfold.ops.cli.check import CheckResult
 from meshfold.ops.cli.checks import exporter_check
 from meshfold.ops.cli.problem_checks import problem_checks
 
 
-def spans_check(counters: dict[str, dict[str, int]]) -> Check:
+def spans_check(counters: dict[str, dict[str, int]]) -> CheckResult:
     reports = {name: well(name, spans=spans) for name, spans in counters.items()}
     checks = problem_checks(findings(reports), reports, ["hub"])
     return next(check for check in checks if check.name == "spans")

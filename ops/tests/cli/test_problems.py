@@ -15,7 +15,7 @@ from meshfold.mesh import Node
 from meshfold.mesh.node.apps.runner import run_node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
-from meshfold.mesh.protocol.problem import LISTED_MAX, Kind
+from meshfold.mesh.protocol.problem import LISTED_MAX, ProblemKind
 from meshfold.ops.cli.node_run import _with_traceback
 from node_parts import control_of, parts_of
 from reporting import found_at, told_by
@@ -214,5 +214,5 @@ async def test_an_operator_that_raises_is_logged_and_doctor_warns(
         hub.graph.publish_many(level, [1.0, 2.0])
         await until(lambda: "hub, failure 2: " in caplog.text)
         hub.graph.publish(level, 3.0)
-        assert "3 at hub" in await found_at(hub, Kind.FAILURES)
+        assert "3 at hub" in await found_at(hub, ProblemKind.FAILURES)
     assert caplog.text.count("ZeroDivisionError") == 1

@@ -9,13 +9,13 @@ from meshfold.core import Schema, route
 from meshfold.core.actors import Network, Stop, actor
 from meshfold.core.concurrency.scope import Scope
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.report import Disk
+from meshfold.mesh.protocol.report import DiskSpace
 from meshfold.mesh.telemetry.metrics import render
 from meshfold.mesh.telemetry.readiness import page_of, readiness_checks
 from meshfold.ops.cli.mesh_checks import inspect_mesh
 from meshfold.ops.cli.problem_checks import problem_checks
 from meshfold.ops.cli.status import status_of
-from meshfold.ops.cli.top import Sampler
+from meshfold.ops.cli.top import TopSampler
 from meshfold.ops.console.parts import MeshPart
 from meshfold.ops.console.survey import Survey
 from node_parts import parts_of
@@ -50,7 +50,7 @@ async def test_everything_names_the_same_problems(mesh: LocalMesh, monkeypatch: 
         assert not named(*(await status_of(operator)).problems)
         edge.graph.problems.report("database", "the database refuses the login", fix="renew the password")
         parts_of(edge).records.problems.report("test", "the audit log is lost")
-        monkeypatch.setattr(parts_of(edge).reporter, "_disk", lambda: Disk(2**20, 2**30))
+        monkeypatch.setattr(parts_of(edge).reporter, "_disk", lambda: DiskSpace(2**20, 2**30))
         with edge.graph.stream(LEVEL), Network(edge.graph, "plant") as net:
             edge.graph.publish_many(LEVEL, range(500))
             net.add("historian", insert, on_failure=Stop())
@@ -59,7 +59,10 @@ async def test_everything_names_the_same_problems(mesh: LocalMesh, monkeypatch: 
             await until(lambda: len(edge.graph.problems.open()) == 2)
 
             status, top, doctor, report = await asyncio.gather(
-                status_of(operator), Sampler(operator, "rate").sample(), inspect_mesh(operator), edge.report()
+                status_of(operator),
+                TopSampler(operator, "rate").sample(),
+                inspect_mesh(operator),
+                edge.report(),
             )
             async with Scope("console") as scope:
                 survey = Survey(operator, scope)

@@ -9,10 +9,10 @@ import pytest
 from lying import command
 from meshfold.core import Schema, route, sum_
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.problem import Kind
+from meshfold.mesh.protocol.problem import ProblemKind
 from meshfold.mesh.store import DurableLog
 from meshfold.mesh.store.entry_reader import EntryReader
-from meshfold.mesh.store.sender import Sender
+from meshfold.mesh.store.sender import OutboxSender
 from node_parts import parts_of
 from reporting import found_at
 from storing import COUNTS, eventually, store
@@ -39,7 +39,7 @@ async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught
         )
         for words in (("top",), ("audit", "flow"), ("route", "show", COUNTS.text)):
             assert " s behind" in (await command(mesh, *words)).out, words
-        assert f"hub reads {COUNTS.text} " in await found_at(hub, Kind.BACKLOG)
+        assert f"hub reads {COUNTS.text} " in await found_at(hub, ProblemKind.BACKLOG)
         assert [(await anext(stream)).value for _ in range(10)] == list(range(10))
         await eventually(lambda: not parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s)
 
@@ -68,14 +68,14 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
 ) -> None:
     ages: list[float] = []
     reconnected = asyncio.Event()
-    send = Sender._send
+    send = OutboxSender._send
     stamp = DurableLog.stamp
 
-    async def send_later(sender: Sender) -> None:
+    async def send_later(sender: OutboxSender) -> None:
         await reconnected.wait()
         await send(sender)
 
-    monkeypatch.setattr(Sender, "_send", send_later)
+    monkeypatch.setattr(OutboxSender, "_send", send_later)
     monkeypatch.setattr("meshfold.mesh.store.entry_reader.RECENT_MS", -1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
@@ -92,7 +92,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
             assert line in (await command(mesh, *words)).out, words
         reconnected.set()
         await until(lambda: len(ages) == 3 and not shared.counters["unsent"])
-        assert min(ages[:2]) >= 29 and not await found_at(edge, Kind.BACKLOG)
+        assert min(ages[:2]) >= 29 and not await found_at(edge, ProblemKind.BACKLOG)
 
 
 async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silent(
@@ -156,4 +156,6 @@ async def test_the_queue_of_a_stream_is_a_backlog_and_skipped_events_are_not_los
         assert "500 waiting, 0 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
         assert json.loads((await command(mesh, "top", "--json")).out)["routes"][0]["lag"] == 500
         await eventually(lambda: parts_of(hub).bridges.readers()[0].flow("hub")[0].rate_hz < 500)
-        assert f"500 events of {LEVEL.text} wait in a stream of hub" in await found_at(hub, Kind.BACKLOG)
+        assert f"500 events of {LEVEL.text} wait in a stream of hub" in await found_at(
+            hub, ProblemKind.BACKLOG
+        )

@@ -10,7 +10,7 @@ from meshfold.mesh.protocol.flow_totals import readings_of
 from meshfold.mesh.protocol.leaders import GroupState
 from meshfold.ops.cli.status import NodeLine, Status
 from meshfold.ops.cli.status import screen_of as status_screen
-from meshfold.ops.cli.top import Sample, screen_of
+from meshfold.ops.cli.top import TopSample, screen_of
 from meshfold.ops.demo.summary import Refused
 from meshfold.ops.demo.view import render
 from meshfold.ops.terminal import Screen
@@ -37,7 +37,7 @@ UP = replace(
     refused=[Refused("outsider", "edge/host/cpu", "META_READ", "", "")] * 5,
     problems=PROBLEMS,
 )
-TOP = Sample(
+TOP = TopSample(
     routes=readings_of([ROW], []) * 100,
     nodes=[],
     outboxes=[],

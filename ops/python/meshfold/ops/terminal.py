@@ -98,4 +98,6 @@ def reasons(dropped: Mapping[str, int]) -> str:
 
 def _safe(text: Text) -> Text:
     """Replace control characters. Text of other nodes could contain terminal commands."""
-    return Text("".join(character if character.isprintable() else "?" for character in text.plain), style=text.style)
+    return Text(
+        "".join(character if character.isprintable() else "?" for character in text.plain), style=text.style
+    )

@@ -19,10 +19,10 @@ from meshfold.mesh.protocol.records import Difference, Tally
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.rpc.write_server import WriteServer
 
-__all__ = ("Bridges", "Reader")
+__all__ = ("Bridges", "RouteReader")
 
 
-class Reader(Protocol):
+class RouteReader(Protocol):
     """A bridge that reads a route, live or from the store. See `IncomingBridge`."""
 
     route: Route[Any]
@@ -38,7 +38,7 @@ class Reader(Protocol):
     def latest(self) -> Event[Any] | None: ...
 
 
-class _StoredReader(Reader, Protocol):
+class _StoredReader(RouteReader, Protocol):
     def last_seq(self, producer: bytes, incarnation: bytes) -> int | None: ...
 
 
@@ -154,7 +154,7 @@ class Bridges:
         bridge = self.outgoing.get(address)
         return None if bridge is None or bridge.state == "closed" else bridge.route
 
-    def readers(self) -> list[Reader]:
+    def readers(self) -> list[RouteReader]:
         """The newest bridge that reads each route."""
         return list({**self.incoming, **self.stored}.values())
 

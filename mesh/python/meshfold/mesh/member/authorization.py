@@ -34,7 +34,9 @@ def grants_about(grants: Iterable[Grant], addresses: Collection[Address]) -> lis
     return [
         grant.raw
         for grant in grants
-        if any(matches(capability.pattern, address) for capability in grant.capabilities for address in addresses)
+        if any(
+            matches(capability.pattern, address) for capability in grant.capabilities for address in addresses
+        )
     ]
 
 

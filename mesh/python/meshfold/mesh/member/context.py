@@ -166,7 +166,9 @@ class Context:
         # Of several nodes of one mesh, the one with the issuer is used, else the newest.
         meshes = {
             context.cluster: context
-            for context in sorted(running, key=lambda candidate: (candidate.authority_dir is not None, candidate.created_ns))
+            for context in sorted(
+                running, key=lambda candidate: (candidate.authority_dir is not None, candidate.created_ns)
+            )
         }
         if len(meshes) > 1:
             listed = "; ".join(f"{context.mesh} at {context.path}" for context in meshes.values())

@@ -101,7 +101,8 @@ class Directory:
         self._revoked = revoked
         known = map(IssuerCertificate.parse, self.trust.certificates)
         self.trust = replace(
-            self.trust, certificates=tuple(identity.raw for identity in known if identity.identity_pub not in revoked)
+            self.trust,
+            certificates=tuple(identity.raw for identity in known if identity.identity_pub not in revoked),
         )
 
     def _issuers_for(self, identity: Identity, now_ms: int) -> frozenset[bytes]:
@@ -181,7 +182,11 @@ class Directory:
 
         The voters let one member at a time have a name.
         """
-        named = [identity for identity in self._identities.values() if identity.name == name and identity.node_pub not in revoked]
+        named = [
+            identity
+            for identity in self._identities.values()
+            if identity.name == name and identity.node_pub not in revoked
+        ]
         return max(named, key=lambda identity: identity.not_before_ms, default=None)
 
     def heard(

@@ -93,9 +93,18 @@ class KnownVoters:
         for proposal in fresh:
             proposal.verify(self._directory.trust)
         self.current = current
-        proposals = {proposal.head(): proposal for proposal in (*fresh, *self.proposals) if proposal.number > self.number}
+        proposals = {
+            proposal.head(): proposal
+            for proposal in (*fresh, *self.proposals)
+            if proposal.number > self.number
+        }
         self.proposals = tuple(proposals[head] for head in sorted(proposals)[-PROPOSALS_MAX:])
-        listed = [voter for voter_list in (current, *self.proposals) if voter_list is not None for voter in voter_list.voters]
+        listed = [
+            voter
+            for voter_list in (current, *self.proposals)
+            if voter_list is not None
+            for voter in voter_list.voters
+        ]
         self._directory.add_certificates({*state.certificates, *(voter.certificate.raw for voter in listed)})
         if self.state() != before:
             self._changed()

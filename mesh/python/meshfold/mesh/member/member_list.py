@@ -17,7 +17,7 @@ from meshfold.mesh.member.directory import MEMBERS_MAX
 from meshfold.security import Identity, NodeKeys
 from meshfold.security.keys import verify
 
-__all__ = ("Changes", "Entry", "MemberList")
+__all__ = ("Changes", "ListedMember", "MemberList")
 
 DOMAIN: Final = b"MF1 member list"
 #: Members in one message.
@@ -26,7 +26,7 @@ PAGE_MAX: Final = 500
 WAIT_S: Final = 10.0
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True):
+class ListedMember(msgspec.Struct, frozen=True, array_like=True):
     """One member. Only a living one has its identity record."""
 
     state: Literal["alive", "silent", "gone"]
@@ -41,7 +41,7 @@ class Changes(msgspec.Struct, frozen=True):
     since: int
     version: int
     #: by hex tag
-    entries: dict[str, Entry]
+    entries: dict[str, ListedMember]
     #: whether there are newer changes, which did not fit
     more: bool
 
@@ -75,13 +75,13 @@ class MemberList:
         #: versions count only within one list; a voter begins a new one when it starts
         self.id = os.urandom(8).hex()
         self.version = 0
-        self.entries: dict[str, Entry] = {}
+        self.entries: dict[str, ListedMember] = {}
         #: the version of each member's last change, oldest first
         self._changed: dict[str, int] = {}
 
-    def update(self, members: Mapping[str, Entry]) -> None:
+    def update(self, members: Mapping[str, ListedMember]) -> None:
         """Record what differs from these members. All others are gone."""
-        for tag, entry in {**dict.fromkeys(self.entries, Entry("gone")), **members}.items():
+        for tag, entry in {**dict.fromkeys(self.entries, ListedMember("gone")), **members}.items():
             if self.entries.get(tag) != entry:
                 self.version += 1
                 self._changed.pop(tag, None)

@@ -244,7 +244,11 @@ class PolicySync:
     def _erase_shredded(self, record: PolicyRecord) -> None:
         """Erase the keys of shredded epochs, and replace the wrapping key, which could open recorded key packets."""
         state = self._me.store.restart_state
-        names = {f"{'.'.join(raised.path)} {raised.epoch}": raised for raised in record.epochs.raises if raised.shredded}
+        names = {
+            f"{'.'.join(raised.path)} {raised.epoch}": raised
+            for raised in record.epochs.raises
+            if raised.shredded
+        }
         fresh = frozenset(names) - state.shredded()
         if not fresh or state.writer is None:
             return

@@ -31,7 +31,7 @@ from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.node.cancel_scope import CancelScope
 from meshfold.mesh.node.failover import STATE_BYTES
 from meshfold.mesh.node.inspector import Inspector
-from meshfold.mesh.node.recording import Recording, Replayed, begin_recording, replay_file
+from meshfold.mesh.node.recording import Recording, ReplayedRecording, begin_recording, replay_file
 from meshfold.mesh.node.session import Session
 from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.flow_totals import FlowAudit
@@ -421,7 +421,7 @@ class Node:
             )
         )
 
-    def replay(self, r: Route[Any], path: str | Path) -> Replayed:
+    def replay(self, r: Route[Any], path: str | Path) -> ReplayedRecording:
         """Open a recording of a route. Return its events in order, and the number of refused frames by reason.
 
         It needs a grant with REPLAY_READ that names a range of policy epochs (`--epochs`), with META_READ for metadata and
@@ -479,10 +479,12 @@ class Node:
         :raises WiringError: if the name is invalid or in use here, or the function reads no route or installs a queue
         :raises ConfigError: for a lease out of range
         """
-        from meshfold.mesh.work.operators_task import Wiring, singleton_spec
+        from meshfold.mesh.work.operators_task import OperatorWiring, singleton_spec
 
         start = self._running().failover.starter(lease, keep, keep_bytes)
-        return lambda build: start([singleton_spec(name, Wiring.of(name, build, outputs), state_bytes)])
+        return lambda build: start(
+            [singleton_spec(name, OperatorWiring.of(name, build, outputs), state_bytes)]
+        )
 
     def partitioned(
         self,
@@ -506,13 +508,13 @@ class Node:
         :param partitions: 1 to 64. It cannot be changed later
         :raises WiringError: also if the function does not read `route`
         """
-        from meshfold.mesh.work.operators_task import Wiring
+        from meshfold.mesh.work.operators_task import OperatorWiring
         from meshfold.mesh.work.shuffle import partitioned_specs
 
         start = self._running().failover.starter(lease, keep, keep_bytes)
         keys = {route: by} if isinstance(route, Route) else dict(route)
         return lambda build: start(
-            partitioned_specs(name, Wiring.of(name, build, outputs), keys, partitions, state_bytes)
+            partitioned_specs(name, OperatorWiring.of(name, build, outputs), keys, partitions, state_bytes)
         )
 
     def plan_join(

@@ -122,7 +122,9 @@ class NodePlacement:
         """See `Placement.prepare`."""
         lossless = {crossing.route for crossing in crossings if not crossing.lossy}
         self._wanted = list(
-            dict.fromkeys((crossing.route, crossing.leaves, crossing.route not in lossless) for crossing in crossings)
+            dict.fromkeys(
+                (crossing.route, crossing.leaves, crossing.route not in lossless) for crossing in crossings
+            )
         )
         self._limited = _waiting([crossing for crossing in crossings if crossing.leaves and self._durable])
         routes = {r for r, _, _ in self._wanted}
@@ -218,4 +220,8 @@ class NodePlacement:
 
 def _waiting(crossings: Sequence[Crossing]) -> set[tuple[Route[Any], str]]:
     """Return the route and the reading node of the crossings whose sender waits for the reader."""
-    return {(crossing.route, crossing.reader) for crossing in crossings if crossing.reader and not crossing.lossy and not crossing.durable}
+    return {
+        (crossing.route, crossing.reader)
+        for crossing in crossings
+        if crossing.reader and not crossing.lossy and not crossing.durable
+    }

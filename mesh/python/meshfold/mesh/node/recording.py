@@ -29,7 +29,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.security import Grant, GrantBook, Opener
 from meshfold.security.frame import SENDER_TAG
 
-__all__ = ("Recording", "Replayed", "begin_recording", "replay_file")
+__all__ = ("Recording", "ReplayedRecording", "begin_recording", "replay_file")
 
 MAGIC: Final = b"MFR1"
 #: The largest recording. Later frames are only counted.
@@ -102,7 +102,7 @@ class Recording:
             self._file.close()
 
 
-class Replayed(list[Event[Any]]):
+class ReplayedRecording(list[Event[Any]]):
     """The events of a recording, in order, and the number of refused frames by reason."""
 
     def __init__(self) -> None:
@@ -159,11 +159,11 @@ def _parts(path: Path, route: Route[Any]) -> Iterator[tuple[str, bytes]]:
 
 def replay_file(
     me: ThisNode, directory: Directory, book: GrantBook, opener: Opener, route: Route[Any], path: Path
-) -> Replayed:
+) -> ReplayedRecording:
     """Open a recording. Each frame passes the checks of a live one, except for those of its time. See `Node.replay`."""
     book.require(me.identity.tag, Action.REPLAY_READ, route.addr)
     graph = Graph(name="replay")
-    replayed = Replayed()
+    replayed = ReplayedRecording()
     inlet = graph.links.inlet(route, name="recording")
     graph.observe(route, replayed.append)
     for kind, data in _parts(path, route):

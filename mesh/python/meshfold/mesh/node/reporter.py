@@ -23,10 +23,10 @@ from meshfold.mesh.node.route_tables import RouteTables
 from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.protocol.findings import backlog_problems, bridge_problem
-from meshfold.mesh.protocol.flow_totals import ACCOUNTING, Totals, totals_of
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING, FlowTotals, totals_of
 from meshfold.mesh.protocol.link_report import LinkReport
-from meshfold.mesh.protocol.problem import Kind, Problem, shortlist
-from meshfold.mesh.protocol.report import AskReport, Disk, MemberRow, Report, SavedTask, VoterReport
+from meshfold.mesh.protocol.problem import Problem, ProblemKind, shortlist
+from meshfold.mesh.protocol.report import AskReport, DiskSpace, MemberRow, Report, SavedTask, VoterReport
 from meshfold.mesh.protocol.route_rows import AskRows
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.voter.voter_role import VoterRole
@@ -42,7 +42,7 @@ MANY_ROWS: Final = 1000
 class _Sums(NamedTuple):
     """What a report has of the rows of routes."""
 
-    totals: Totals
+    totals: FlowTotals
     backlogs: list[Problem]
     #: until when they are used again, by the node's monotonic clock
     until_ms: int
@@ -159,12 +159,12 @@ class Reporter:
             self._sums[key] = sums
         return sums
 
-    def _disk(self) -> Disk | None:
+    def _disk(self) -> DiskSpace | None:
         try:
             usage = shutil.disk_usage(self._me.context.state_dir)
         except OSError:
             return None
-        return Disk(usage.free, usage.total)
+        return DiskSpace(usage.free, usage.total)
 
     async def _voter_report(self, sight: GrantedSight, *, elections: bool) -> VoterReport | None:
         control = self._voter.control
@@ -194,8 +194,8 @@ class Reporter:
     def _problems(self, sight: GrantedSight, backlogs: list[Problem]) -> list[Problem]:
         graphs = self._failover.graphs()
         problems = [
-            *self._reported(Kind.NODE, self._records.problems),
-            *(problem for graph in graphs for problem in self._reported(Kind.APP, graph.problems)),
+            *self._reported(ProblemKind.NODE, self._records.problems),
+            *(problem for graph in graphs for problem in self._reported(ProblemKind.APP, graph.problems)),
             *self._clock_check.problems(),
             *self._control_log_problems(),
             *self._member_problems(),
@@ -203,12 +203,12 @@ class Reporter:
             *backlogs,
         ]
         forgotten: dict[str, int] = {
-            Kind.NODE: self._records.problems.forgotten,
-            Kind.APP: sum(graph.problems.forgotten for graph in graphs),
+            ProblemKind.NODE: self._records.problems.forgotten,
+            ProblemKind.APP: sum(graph.problems.forgotten for graph in graphs),
         }
         return shortlist(self._me.name, problems, forgotten)
 
-    def _reported(self, kind: Kind, problems: Problems) -> Iterator[Problem]:
+    def _reported(self, kind: ProblemKind, problems: Problems) -> Iterator[Problem]:
         """The oldest come first: they are more likely to be the cause of the others."""
         name = self._me.name
         for subject, text, fix, severity in problems.open():
@@ -220,24 +220,24 @@ class Reporter:
         control = self._voter.control
         if control is not None and (trouble := control.log.trouble()) is not None:
             fix = "make room, or replace the disk" if control.log.disk_trouble() else ""
-            yield Problem(Kind.CONTROL_LOG, name, "", f"voter {name} takes no part: {trouble}", fix)
+            yield Problem(ProblemKind.CONTROL_LOG, name, "", f"voter {name} takes no part: {trouble}", fix)
 
     def _member_problems(self) -> Iterator[Problem]:
         trust = self._trust
         for name in self._voter.silent_members():
             if failure := trust.directory.failure(name):
                 text = f"{name} has failed and ended: {failure}"
-                yield Problem(Kind.SILENT, name, "", text, "see its log, and start it again")
+                yield Problem(ProblemKind.SILENT, name, "", text, "see its log, and start it again")
                 continue
             votes = any(voter.name == name for voter in trust.voters)
             command = f"voter replace {name} NEW --key-file FILE" if votes else f"node retire {name}"
             text = f"{name} is silent: check its process and its network"
-            yield Problem(Kind.SILENT, name, "", text, f"if it is gone for good: `meshfold {command}`")
+            yield Problem(ProblemKind.SILENT, name, "", text, f"if it is gone for good: `meshfold {command}`")
         for tag, why in self._opener.starts.fenced.items():
             name = trust.directory.name_of(tag)
             text = f"ALARM: two copies of {name}, both refused: {why}"
             fix = f"choose the one that goes on: meshfold node decide {name} INCARNATION"
-            yield Problem(Kind.CLONE, name, "", text, fix)
+            yield Problem(ProblemKind.CLONE, name, "", text, fix)
 
     def _bridge_problems(self, sight: GrantedSight) -> Iterator[Problem]:
         name = self._me.name

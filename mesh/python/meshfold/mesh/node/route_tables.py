@@ -13,7 +13,7 @@ import msgspec
 from meshfold.core import EdgeInfo, Graph, Route
 from meshfold.core.model.registry import Action
 from meshfold.mesh.live import OutgoingBridge
-from meshfold.mesh.live.bridges import Bridges, Reader
+from meshfold.mesh.live.bridges import Bridges, RouteReader
 from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
@@ -173,7 +173,7 @@ class _Tables:
         return {route.text: route for route in (*of_tasks, *self._me.graph.routes())}
 
     @cached_property
-    def _readers(self) -> dict[str, list[Reader]]:
+    def _readers(self) -> dict[str, list[RouteReader]]:
         """A route can be read from several sites."""
         return _grouped((bridge.route.text, bridge) for bridge in self._bridges.readers())
 
@@ -272,7 +272,7 @@ class _Tables:
             rows.append(msgspec.structs.replace(row, stalled_s=round(outgoing.stalled_s(), 3)))
         return rows
 
-    def _bridge_row(self, bridge: OutgoingBridge | Reader, direction: Literal["in", "out"]) -> BridgeRow:
+    def _bridge_row(self, bridge: OutgoingBridge | RouteReader, direction: Literal["in", "out"]) -> BridgeRow:
         counters = bridge.counters
         return BridgeRow(
             route=bridge.route.text,

@@ -25,7 +25,7 @@ from meshfold.mesh.presence.introductions import Introductions
 from meshfold.mesh.presence.member_subscriber import Everyone, MemberSubscriber
 from meshfold.mesh.presence.saved_contacts import SavedContacts
 from meshfold.mesh.protocol.call import Call, RequestT
-from meshfold.mesh.protocol.contacts import CONTACTS, HEARTBEAT, ContactPage, FindContacts, Follow
+from meshfold.mesh.protocol.contacts import CONTACTS, HEARTBEAT, ContactPage, FindContacts, FollowOwner
 from meshfold.mesh.protocol.discovery import ALIVE, FIND_MEMBER, FindMember, FoundMember, MemberChanges
 from meshfold.mesh.protocol.elections import TASK_RUNNER, TaskProducer
 from meshfold.mesh.protocol.paging import pages
@@ -157,7 +157,7 @@ class Discovery:
         assert identity is not None
         with contextlib.suppress(MeshfoldError):
             parts = [
-                await self._requester.ask(identity, HEARTBEAT, Follow(uses, self._me.graph.incarnation))
+                await self._requester.ask(identity, HEARTBEAT, FollowOwner(uses, self._me.graph.incarnation))
                 for uses in pages(self._bridges.reads())
             ]
             if len({part.incarnation for part in parts}) == 1:

@@ -27,7 +27,7 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.route_claims import RouteUse, parse_address
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.presence.heartbeat_stream import PULSE, RESYNC, StreamReader
+from meshfold.mesh.presence.heartbeat_stream import PULSE, RESYNC, HeartbeatReader
 from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.protocol.records import CONTROL_BYTES_MAX, Difference, Heartbeat, Tally, decode
 from meshfold.mesh.rpc.clock_check import ClockCheck
@@ -54,7 +54,7 @@ class _Followed:
 
     sender: Identity
     incarnation: bytes
-    stream: StreamReader
+    stream: HeartbeatReader
     #: bytes of its first message, which has the grants
     size: int
     #: the sender's standing when it was entitled to all of the heartbeat, and until when that counts; None if it was not
@@ -171,7 +171,7 @@ class HeartbeatReceiver:
         if followed is not None and followed.incarnation != header.incarnation:
             followed = None
         if not heartbeat.base:
-            stream = StreamReader(heartbeat, signed_ms)
+            stream = HeartbeatReader(heartbeat, signed_ms)
             followed = _Followed(sender, header.incarnation, stream, len(message.data))
             self._followed[message.subject] = followed
         elif followed is None or not followed.stream.take_changes(heartbeat, signed_ms):

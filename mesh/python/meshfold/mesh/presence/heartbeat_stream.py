@@ -24,7 +24,7 @@ from meshfold.mesh.protocol.records import Difference, Heartbeat, Tally
 from meshfold.security import CLOCK_MS_MAX
 from meshfold.security.hash_chain import HashChain, steps_between
 
-__all__ = ("NAMES_MAX", "PULSE", "RESYNC", "StreamReader", "StreamWriter")
+__all__ = ("NAMES_MAX", "PULSE", "RESYNC", "HeartbeatReader", "HeartbeatWriter")
 
 #: First bytes of a pulse, and of the request for a whole heartbeat. A signed heartbeat begins with a smaller number.
 PULSE: Final = b"MP\x01"
@@ -48,7 +48,7 @@ def _fixed(heartbeat: Heartbeat) -> tuple[object, ...]:
     )
 
 
-class StreamWriter:
+class HeartbeatWriter:
     """The sender's side. A list that is the same object as in the last heartbeat is not looked at."""
 
     def __init__(self) -> None:
@@ -133,7 +133,7 @@ class _Collected:
     gone: dict[str, None] = field(default_factory=dict[str, None])
 
 
-class StreamReader:
+class HeartbeatReader:
     """The recipient's side, from the first message of a whole heartbeat on.
 
     :param signed_ms: the stamp of its frame

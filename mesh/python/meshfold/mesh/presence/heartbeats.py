@@ -26,8 +26,8 @@ from meshfold.mesh.member.introduced import introduce
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.presence.contacts import Contacts
-from meshfold.mesh.presence.heartbeat_stream import NAMES_MAX, StreamWriter
-from meshfold.mesh.protocol.contacts import HEARTBEAT, Follow, Followed
+from meshfold.mesh.presence.heartbeat_stream import NAMES_MAX, HeartbeatWriter
+from meshfold.mesh.protocol.contacts import HEARTBEAT, Followed, FollowOwner
 from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
 from meshfold.mesh.rpc.responder import Responder
@@ -76,7 +76,7 @@ class Heartbeats:
         self._last: Heartbeat | None = None
         self._beating: asyncio.Task[object] | None = None
         #: by the subjects that they are sent on
-        self._streams: dict[tuple[str, ...], StreamWriter] = {}
+        self._streams: dict[tuple[str, ...], HeartbeatWriter] = {}
         self._early = Allowance(EARLY_MAX, EARLY_PER_S)
         self._resyncs = Allowance(RESYNC_NAMES_MAX, RESYNC_NAMES_PER_S)
         self._soon: asyncio.Handle | None = None
@@ -140,7 +140,7 @@ class Heartbeats:
         streams = self._streams
         self._streams = {}
         for heartbeat, subjects in self._contacts.address(self._last):
-            stream = streams.get(subjects) or StreamWriter()
+            stream = streams.get(subjects) or HeartbeatWriter()
             short = stream.shorten(heartbeat, self._me.clock.now_ms(), self._trust.policy_epoch)
             for message in [short] if isinstance(short, bytes) else short:
                 self._send(message, subjects)
@@ -181,7 +181,7 @@ class Heartbeats:
         )
         return introduce(self._me.identity, frame)
 
-    async def answer(self, sender: Identity, request: Follow) -> Followed:
+    async def answer(self, sender: Identity, request: FollowOwner) -> Followed:
         """Answer `heartbeat`: our last one, as far as it concerns a node that uses our routes and sends none itself.
 
         :raises FrameRejected: with reason `route` if it names something else than a route

@@ -58,4 +58,8 @@ class SavedContacts:
             for raw in (*own, *(row.identity for row in _read(folder / FILE).values())):
                 with contextlib.suppress(FrameRejected):
                     identities.append(self._trust.directory.admit(raw))
-        return [identity for identity in identities if not identity.name.startswith(OPERATOR) and not self._trust.is_retired(identity)]
+        return [
+            identity
+            for identity in identities
+            if not identity.name.startswith(OPERATOR) and not self._trust.is_retired(identity)
+        ]

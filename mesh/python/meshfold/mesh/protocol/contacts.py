@@ -8,7 +8,7 @@ from meshfold.mesh.protocol.call import Call, Record
 from meshfold.mesh.protocol.paging import Page, RouteName
 from meshfold.mesh.protocol.records import Heartbeat
 
-__all__ = ("CONTACTS", "HEARTBEAT", "Contact", "ContactPage", "FindContacts", "Follow", "Followed")
+__all__ = ("CONTACTS", "HEARTBEAT", "Contact", "ContactPage", "FindContacts", "FollowOwner", "Followed")
 
 
 class FindContacts(Record, frozen=True):
@@ -43,7 +43,7 @@ class ContactPage(Record, frozen=True):
     wrong_clock: bool
 
 
-class Follow(Record, frozen=True):
+class FollowOwner(Record, frozen=True):
     """Asks an owner for its heartbeat. The sender uses its routes, and sends no heartbeats itself."""
 
     uses: Page[RouteName]
@@ -68,5 +68,5 @@ CONTACTS: Final = Call(
     changes_mesh=False,
 )
 HEARTBEAT: Final = Call(
-    "heartbeat", Follow, Followed, answered_by="node", timeout_s=1.0, repeatable=True, changes_mesh=False
+    "heartbeat", FollowOwner, Followed, answered_by="node", timeout_s=1.0, repeatable=True, changes_mesh=False
 )

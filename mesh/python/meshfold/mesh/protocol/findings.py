@@ -11,7 +11,7 @@ from msgspec import structs
 from meshfold.mesh.protocol.flow_totals import backlogs_of, behind_text, reader_of
 from meshfold.mesh.protocol.leaders import answering_voters, control_of, groups_of
 from meshfold.mesh.protocol.link_report import LinkReport
-from meshfold.mesh.protocol.problem import Kind, Problem
+from meshfold.mesh.protocol.problem import Problem, ProblemKind
 from meshfold.mesh.protocol.report import Report
 from meshfold.mesh.protocol.route_rows import Rows
 from meshfold.mesh.protocol.subjects import GROUP
@@ -33,7 +33,16 @@ BACKLOG_S_MAX: Final = 10
 WAITING_MAX: Final = 10
 #: The kinds that a node may list. It must not pass its words off as a conclusion of the asker.
 _LISTED_KINDS: Final = frozenset(
-    (Kind.NODE, Kind.APP, Kind.SILENT, Kind.CLOCK, Kind.CLONE, Kind.CONTROL_LOG, Kind.BRIDGE, Kind.BACKLOG)
+    (
+        ProblemKind.NODE,
+        ProblemKind.APP,
+        ProblemKind.SILENT,
+        ProblemKind.CLOCK,
+        ProblemKind.CLONE,
+        ProblemKind.CONTROL_LOG,
+        ProblemKind.BRIDGE,
+        ProblemKind.BACKLOG,
+    )
 )
 
 
@@ -48,7 +57,8 @@ def findings(
         the reports of one's own nodes: then they are believed, and nothing is concluded about the rest of the mesh
     """
     problems = [
-        Problem(Kind.UNANSWERED, text.partition(":")[0], "", f"no answer from {text}") for text in silent
+        Problem(ProblemKind.UNANSWERED, text.partition(":")[0], "", f"no answer from {text}")
+        for text in silent
     ]
     for name, report in reports.items():
         believed = voters is None or name in voters
@@ -68,12 +78,12 @@ def findings(
 def _listed(problem: Problem, sender: str, answering: Collection[str], *, believed: bool) -> Problem:
     """Return a problem of a report as the asker should see it."""
     if problem.kind not in _LISTED_KINDS:
-        problem = structs.replace(problem, kind=Kind.NODE)
+        problem = structs.replace(problem, kind=ProblemKind.NODE)
     if not believed:
         # It may be false, so it stands under the name of its sender.
         text = f"{sender}: {problem.text.removeprefix(f'{sender}: ')}"
         return structs.replace(problem, node=sender, text=text)
-    if problem.kind == Kind.SILENT and problem.node != sender and problem.node in answering:
+    if problem.kind == ProblemKind.SILENT and problem.node != sender and problem.node in answering:
         text = f"{sender} gets no heartbeats from {problem.node}, although {problem.node} answers"
         return structs.replace(
             problem, text=text, fix="unless it has just started, check the network between them"
@@ -85,25 +95,27 @@ def _of_connection(report: Report) -> Iterator[Problem]:
     """A connection alone is not enough: the node's own heartbeats must come back through the broker."""
     name = report.name
     if not report.grants:
-        yield Problem(Kind.GRANTS, name, "", f"{name}: it holds no grant", "see `meshfold grant issue`")
+        yield Problem(
+            ProblemKind.GRANTS, name, "", f"{name}: it holds no grant", "see `meshfold grant issue`"
+        )
     if not report.connected:
-        yield Problem(Kind.BROKER, name, "", f"{name}: not connected to the broker")
+        yield Problem(ProblemKind.BROKER, name, "", f"{name}: not connected to the broker")
     if report.echo_age_s is None:
-        yield Problem(Kind.PROGRESS, name, "", f"{name}: none of its heartbeats came back yet")
+        yield Problem(ProblemKind.PROGRESS, name, "", f"{name}: none of its heartbeats came back yet")
     elif report.echo_age_s > ECHO_S_MAX:
         text = f"{name}: its last heartbeat came back {report.echo_age_s:.1f} s ago"
-        yield Problem(Kind.PROGRESS, name, "", text, "check the broker, and the load of the node")
+        yield Problem(ProblemKind.PROGRESS, name, "", text, "check the broker, and the load of the node")
 
 
 def _of_machine(report: Report) -> Iterator[Problem]:
     name = report.name
     if report.disk is not None and report.disk.free < DISK_BYTES_MIN:
         text = f"{name} has {report.disk.free // 2**20} MiB left for its state"
-        yield Problem(Kind.DISK, name, "", text, "free some space")
+        yield Problem(ProblemKind.DISK, name, "", text, "free some space")
     if report.delay_ms > DELAY_MS_MAX:
         text = f"the event loop of {name} was {report.delay_ms} ms late"
         fix = "move calls that block to a thread, run apps outside the voters, or relieve the machine"
-        yield Problem(Kind.LOAD, name, "", text, fix, "warning")
+        yield Problem(ProblemKind.LOAD, name, "", text, fix, "warning")
 
 
 def _of_link(name: str, link: LinkReport) -> Iterator[Problem]:
@@ -111,7 +123,7 @@ def _of_link(name: str, link: LinkReport) -> Iterator[Problem]:
     for lane in link.routes:
         if lane.refused:
             text = f"{name}: link to {link.site}: {lane.route}: {lane.refused}"
-            yield Problem(Kind.LINK, name, lane.route, text, "see `meshfold link ls`")
+            yield Problem(ProblemKind.LINK, name, lane.route, text, "see `meshfold link ls`")
 
 
 def _of_losses(report: Report) -> Iterator[Problem]:
@@ -119,10 +131,10 @@ def _of_losses(report: Report) -> Iterator[Problem]:
     name = report.name
     if report.failures:
         text = f"exceptions in observers or operators since the start: {report.failures} at {name}"
-        yield Problem(Kind.FAILURES, name, "", text, "read the log of the node", "warning")
+        yield Problem(ProblemKind.FAILURES, name, "", text, "read the log of the node", "warning")
     if report.totals.unexplained:
         text = f"{name}: {report.totals.unexplained} events are unexplained"
-        yield Problem(Kind.UNEXPLAINED, name, "", text, "see `meshfold audit flow`", "warning")
+        yield Problem(ProblemKind.UNEXPLAINED, name, "", text, "see `meshfold audit flow`", "warning")
     for row in report.work:
         counters = Counter(row.counters)
         losses = {
@@ -133,7 +145,9 @@ def _of_losses(report: Report) -> Iterator[Problem]:
         if lost := ", ".join(f"{count} {what}" for what, count in losses.items() if count > 0):
             task = f"{row.work}/{row.task}"
             text = f"{name}: {task}: {lost} since the work was first declared"
-            yield Problem(Kind.TASKS, name, task, text, "read the logs of the nodes that ran it", "warning")
+            yield Problem(
+                ProblemKind.TASKS, name, task, text, "read the logs of the nodes that ran it", "warning"
+            )
     spans = Counter(report.spans)
     fates = {"not taken by the receiver": spans["failed"], "dropped": spans["dropped"]}
     if lost := ", ".join(f"{count} {fate}" for fate, count in fates.items() if count):
@@ -141,23 +155,23 @@ def _of_losses(report: Report) -> Iterator[Problem]:
         # A node that exported nothing and failed at nothing may have no receiver: its own buffer was full.
         if spans["failed"] or spans["exported"]:
             fix = f"check the receiver of traces, or {fix}"
-        yield Problem(Kind.SPANS, name, "", f"{name}: spans were lost: {lost}", fix, "warning")
+        yield Problem(ProblemKind.SPANS, name, "", f"{name}: spans were lost: {lost}", fix, "warning")
 
 
 def _of_voters(reports: Mapping[str, Report], voters: Collection[str]) -> Iterator[Problem]:
     answering = answering_voters(reports, voters)
     if not answering:
-        yield Problem(Kind.VOTERS, "", GROUP, "no voter of the control log answers")
+        yield Problem(ProblemKind.VOTERS, "", GROUP, "no voter of the control log answers")
         return
     for name in set(voters) - set(answering):
-        yield Problem(Kind.VOTERS, name, GROUP, f"voter {name} does not answer")
+        yield Problem(ProblemKind.VOTERS, name, GROUP, f"voter {name} does not answer")
     leader = control_of(groups_of(reports, voters)).leader
     if leader is None:
         text = f"{GROUP} has no leader: {len(answering)} of {len(voters)} voters answer"
-        yield Problem(Kind.VOTERS, "", GROUP, text)
+        yield Problem(ProblemKind.VOTERS, "", GROUP, text)
     elif not any(voter.has_elections for voter in answering.values()):
         text = f"the leaders of elections are unknown: no majority answered {leader} in time"
-        yield Problem(Kind.VOTERS, leader, "elections", text, "try again")
+        yield Problem(ProblemKind.VOTERS, leader, "elections", text, "try again")
 
 
 def _of_elections(reports: Mapping[str, Report], voters: Collection[str]) -> Iterator[Problem]:
@@ -168,7 +182,11 @@ def _of_elections(reports: Mapping[str, Report], voters: Collection[str]) -> Ite
             if wait_s >= LEADERLESS_S:
                 text = f"{name}: has waited {wait_s:.0f} s for a leader of {group.group}"
                 yield Problem(
-                    Kind.VOTERS, name, group.group, text, "check that the voters run and are not overloaded"
+                    ProblemKind.VOTERS,
+                    name,
+                    group.group,
+                    text,
+                    "check that the voters run and are not overloaded",
                 )
     taken = {group.group for group in groups}
     for voter in answering_voters(reports, voters).values():
@@ -176,7 +194,7 @@ def _of_elections(reports: Mapping[str, Report], voters: Collection[str]) -> Ite
             if voter.has_elections and saved.election not in taken:
                 text = f"no node is known to run {saved.task}: unless one is starting, start a node that declares the work"
                 fix = f"only if the work has ended for good, remove its state: `meshfold route purge {saved.journal} --yes`"
-                yield Problem(Kind.IDLE_TASK, "", saved.task, text, fix)
+                yield Problem(ProblemKind.IDLE_TASK, "", saved.task, text, fix)
 
 
 # The rows of routes do not fit a report. So their node applies the following to them, and lists the result.
@@ -188,10 +206,15 @@ def bridge_problem(node: str, subject: str, state: str, stalled_s: float) -> Pro
     :param subject: its name, such as `bridge out edge/host/cpu`
     """
     if state == "failed":
-        return Problem(Kind.BRIDGE, node, subject, f"{node}: {subject}: failed", "read the log of the node")
+        return Problem(
+            ProblemKind.BRIDGE, node, subject, f"{node}: {subject}: failed", "read the log of the node"
+        )
     if state != "closed" and stalled_s > STALL_S_MAX:
         return Problem(
-            Kind.BRIDGE, node, subject, f"{node}: {subject}: events wait, none left for {stalled_s:.1f} s"
+            ProblemKind.BRIDGE,
+            node,
+            subject,
+            f"{node}: {subject}: events wait, none left for {stalled_s:.1f} s",
         )
     return None
 
@@ -212,4 +235,4 @@ def backlog_problems(node: str, rows: Rows) -> list[Problem]:
         if queue.waiting > max(WAITING_MAX, rates.get(queue.route, 0)):
             texts[f"{queue.waiting} events of {queue.route} wait in a {queue.kind} of {node}"] = queue.route
     fix = "see `meshfold top --sort lag`"
-    return [Problem(Kind.BACKLOG, node, route, text, fix, "warning") for text, route in texts.items()]
+    return [Problem(ProblemKind.BACKLOG, node, route, text, fix, "warning") for text, route in texts.items()]

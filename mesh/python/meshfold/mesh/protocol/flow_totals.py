@@ -13,10 +13,10 @@ from meshfold.mesh.protocol.route_rows import FlowRow, QueueRow, Rows
 
 __all__ = (
     "ACCOUNTING",
-    "Backlog",
     "FlowAudit",
+    "FlowTotals",
+    "OutboxBacklog",
     "Reading",
-    "Totals",
     "Traffic",
     "audit_of",
     "backlogs_of",
@@ -45,7 +45,7 @@ class Traffic(Record, frozen=True, kw_only=True):
     behind_unknown: bool = False
 
 
-class Totals(Traffic, frozen=True, kw_only=True):
+class FlowTotals(Traffic, frozen=True, kw_only=True):
     """The sums of one reader. Their size depends on the number of producers, not of routes."""
 
     lost: Figure = 0
@@ -84,7 +84,7 @@ class Reading(Record, frozen=True, kw_only=True):
     producers: list[str] = []
 
 
-class Backlog(Record, frozen=True):
+class OutboxBacklog(Record, frozen=True):
     """Batches in the outbox of a node that the broker has not stored yet. No reader knows of their events."""
 
     route: str
@@ -104,7 +104,7 @@ class FlowAudit(Record, frozen=True):
     routes: list[FlowRow]
     #: the readers inside the nodes that have dropped events or have a backlog
     local: list[QueueRow]
-    outboxes: list[Backlog]
+    outboxes: list[OutboxBacklog]
     #: the number of events for which `offered = delivered + dropped + pending` does not hold
     unexplained: int
     #: the nodes that did not answer, each as its name, a colon and the reason
@@ -125,10 +125,10 @@ def audit_of(everyone: Answers[Rows]) -> FlowAudit:
     )
 
 
-def backlogs_of(answers: Mapping[str, Rows]) -> list[Backlog]:
+def backlogs_of(answers: Mapping[str, Rows]) -> list[OutboxBacklog]:
     """Return the outboxes with a backlog, from the rows by node."""
     return [
-        Backlog(row.route, row.backlog, node)
+        OutboxBacklog(row.route, row.backlog, node)
         for node, rows in answers.items()
         for row in rows.outboxes
         if row.backlog
@@ -199,7 +199,7 @@ def _reading(reader: str, flow: Sequence[FlowRow], queues: Sequence[QueueRow]) -
     )
 
 
-def totals_of(flow: Sequence[FlowRow], queues: Sequence[QueueRow] = ()) -> Totals:
+def totals_of(flow: Sequence[FlowRow], queues: Sequence[QueueRow] = ()) -> FlowTotals:
     """Add up the rows of one reader. It measures the rate of a whole route, so the running producers get equal shares.
 
     :param queues: their backlogs and losses are added
@@ -218,7 +218,7 @@ def totals_of(flow: Sequence[FlowRow], queues: Sequence[QueueRow] = ()) -> Total
         )
         for name, rows in running.items()
     }
-    return Totals(
+    return FlowTotals(
         routes=len(rates),
         rate_hz=sum(rates.values()),
         pending=clamp(_waiting(flow, queues)),

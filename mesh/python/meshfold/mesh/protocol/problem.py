@@ -11,12 +11,12 @@ import msgspec
 from meshfold.mesh.protocol.call import Record
 from meshfold.mesh.protocol.figures import FIGURE_MAX, TEXT_CHARS_MAX, Name, Text
 
-__all__ = ("Kind", "Problem", "Severity", "lines_of", "shortlist")
+__all__ = ("Problem", "ProblemKind", "Severity", "lines_of", "shortlist")
 
 Severity = Literal["error", "warning"]
 
 
-class Kind(StrEnum):
+class ProblemKind(StrEnum):
     """What a problem is about. A node of a later version may send other kinds."""
 
     # A node lists these in its report.
@@ -60,7 +60,7 @@ LISTED_CHARS_MAX: Final = 16 * 1024
 class Problem(Record, frozen=True):
     """One thing that is wrong. An `error` needs somebody to act. A `warning` may pass, or has passed."""
 
-    #: a `Kind`
+    #: a `ProblemKind`
     kind: Name
     #: the node that it concerns; empty if it concerns the whole mesh
     node: Name
@@ -84,7 +84,7 @@ def lines_of(problems: Iterable[Problem], severity: Severity) -> list[str]:
     return [
         problem.line
         for problem in problems
-        if problem.severity == severity and problem.kind != Kind.UNANSWERED
+        if problem.severity == severity and problem.kind != ProblemKind.UNANSWERED
     ]
 
 
@@ -99,7 +99,7 @@ def shortlist(node: str, problems: Iterable[Problem], forgotten: Mapping[str, in
     listed: list[Problem] = []
     for kind, of_kind in kinds.items():
         fitting = _fitting(
-            of_kind[: ROUTES_LISTED_MAX if kind in (Kind.BRIDGE, Kind.BACKLOG) else LISTED_MAX]
+            of_kind[: ROUTES_LISTED_MAX if kind in (ProblemKind.BRIDGE, ProblemKind.BACKLOG) else LISTED_MAX]
         )
         listed += fitting
         rest = of_kind[len(fitting) :]

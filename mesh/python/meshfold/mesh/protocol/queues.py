@@ -19,8 +19,8 @@ __all__ = (
     "QUEUE_SHOW",
     "REASON_CHARS_MAX",
     "TASK",
-    "DeadLetter",
-    "Lease",
+    "DeadJob",
+    "JobLease",
     "LeaseQuery",
     "Leased",
     "MemberQuery",
@@ -63,7 +63,7 @@ class LeaseQuery(MemberQuery, frozen=True):
     incarnation: bytes
 
 
-class Lease(Record, array_like=True, frozen=True):
+class JobLease(Record, array_like=True, frozen=True):
     """The right to process one job."""
 
     ticket: int
@@ -76,7 +76,7 @@ class Leased(Record, frozen=True):
     """The consumer's leases with tickets above `after`."""
 
     incarnation: bytes
-    leases: list[Lease]
+    leases: list[JobLease]
     #: their packed events
     jobs: bytes
 
@@ -110,7 +110,7 @@ class ShowQueue(Record, frozen=True):
     queue: str
 
 
-class DeadLetter(Record, frozen=True):
+class DeadJob(Record, frozen=True):
     """A job that a group could not process. `job` is its event id."""
 
     job: str
@@ -139,7 +139,7 @@ class QueueSnapshot(Record, frozen=True):
     oldest_age: float
     groups: tuple[GroupSnapshot, ...]
     dead: int
-    dead_letters: tuple[DeadLetter, ...]
+    dead_letters: tuple[DeadJob, ...]
     counters: dict[str, int]
 
 

@@ -18,7 +18,7 @@ from meshfold.mesh.protocol.remote_errors import ErrorRecord
 __all__ = (
     "SHORT_TEXT_MAX",
     "VALUE_BYTES_MAX",
-    "Answer",
+    "AnswerMessage",
     "Credit",
     "Difference",
     "Heartbeat",
@@ -172,7 +172,7 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     share: bytes = b""
 
 
-class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
+class AnswerMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """The answer to a request: a document, or an error.
 
     With a `nonce` the request was not executed, and has to be sent again with it.
@@ -187,7 +187,7 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     share: bytes = b""
 
     @classmethod
-    def refusing(cls, error: MeshfoldError) -> Answer:
+    def refusing(cls, error: MeshfoldError) -> AnswerMessage:
         """The answer for an error."""
         return cls(error=ErrorRecord.of(error))
 
@@ -198,7 +198,7 @@ def encode(record: msgspec.Struct) -> bytes:
 
 
 def embed(record: object) -> msgspec.Raw:
-    """Encode the request of a `Query`, or the document of an `Answer`."""
+    """Encode the request of a `Query`, or the document of an `AnswerMessage`."""
     return msgspec.Raw(msgspec.json.encode(record))
 
 

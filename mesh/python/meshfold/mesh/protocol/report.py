@@ -13,15 +13,15 @@ import msgspec
 from meshfold.mesh.protocol.call import Call, Record
 from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.figures import Counts, Figure, Measure, Name
-from meshfold.mesh.protocol.flow_totals import Totals
+from meshfold.mesh.protocol.flow_totals import FlowTotals
 from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.problem import Problem
 from meshfold.mesh.protocol.route_rows import Rows
 
-__all__ = ("REPORT", "AskReport", "Disk", "MemberRow", "Report", "SavedTask", "TaskRow", "VoterReport")
+__all__ = ("REPORT", "AskReport", "DiskSpace", "MemberRow", "Report", "SavedTask", "TaskRow", "VoterReport")
 
 
-class Disk(Record, frozen=True):
+class DiskSpace(Record, frozen=True):
     """The bytes of the disk that has the state of a node."""
 
     free: Figure
@@ -89,7 +89,7 @@ class Report(Record, frozen=True, kw_only=True):
     #: how late its event loop was at worst, in the last seconds
     delay_ms: Figure
     #: None if its folder cannot be reached
-    disk: Disk | None
+    disk: DiskSpace | None
     #: how many it holds, and when the first one expires
     grants: Figure
     grants_expire_ms: Figure | None
@@ -110,7 +110,7 @@ class Report(Record, frozen=True, kw_only=True):
     #: the number of routes that it shares, and the sums of those that it reads. These and the backlogs among its
     #: problems can be a second old for each thousand routes
     shared: Figure = 0
-    totals: Totals = Totals()
+    totals: FlowTotals = FlowTotals()
     work: list[TaskRow] = []
     #: the elections in which it is a candidate, with the seconds since it last knew of a leader, and those that it leads
     campaigns: dict[Name, Measure] = {}

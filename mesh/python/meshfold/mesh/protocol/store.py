@@ -32,13 +32,13 @@ __all__ = (
     "Anchor",
     "AskGeneration",
     "AskState",
-    "Check",
+    "CheckStream",
     "Checked",
     "ChunkWriter",
     "Declare",
     "Declared",
     "FetchChunk",
-    "Follow",
+    "FollowRoutes",
     "Following",
     "Generation",
     "ListRoutes",
@@ -123,7 +123,7 @@ class Declared(Record, frozen=True):
     ticket: bytes
 
 
-class Follow(Record, frozen=True):
+class FollowRoutes(Record, frozen=True):
     """The query `durable_follow`: deliver routes to a subject in the sender's inbox."""
 
     routes: Annotated[list[str], msgspec.Meta(min_length=1, max_length=FOLLOWED_MAX)]
@@ -239,7 +239,7 @@ class SoughtEntry(Record, frozen=True):
     digest: bytes
 
 
-class Check(Record, frozen=True):
+class CheckStream(Record, frozen=True):
     """The query `durable_check`, of a link: check the stream now, and look for entries."""
 
     entries: Annotated[list[SoughtEntry], msgspec.Meta(max_length=CHECKED_MAX)]
@@ -344,7 +344,7 @@ DURABLE_DECLARE: Final = Call(
 )
 DURABLE_FOLLOW: Final = Call(
     "durable_follow",
-    Follow,
+    FollowRoutes,
     Following,
     answered_by="voter",
     timeout_s=5.0,
@@ -391,7 +391,13 @@ DURABLE_GENERATION: Final = Call(
     changes_mesh=False,
 )
 DURABLE_CHECK: Final = Call(
-    "durable_check", Check, Checked, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "durable_check",
+    CheckStream,
+    Checked,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
 )
 DURABLE_TRIM: Final = Call(
     "durable_trim", Trim, Trimmed, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=True

@@ -20,7 +20,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.discovery import CLOCK, ClockReading
-from meshfold.mesh.protocol.problem import Kind, Problem
+from meshfold.mesh.protocol.problem import Problem, ProblemKind
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import CLOCK_MS_MAX, Identity
@@ -178,10 +178,10 @@ class ClockCheck:
     def problems(self) -> list[Problem]:
         """What is wrong with our clock. If it is right: whose heartbeats are refused because of their clock."""
         if ours := self.problem():
-            return [Problem(Kind.CLOCK, self._name, "", ours)]
+            return [Problem(ProblemKind.CLOCK, self._name, "", ours)]
         return [
             Problem(
-                Kind.CLOCK,
+                ProblemKind.CLOCK,
                 other.name,
                 "",
                 f"the clock of {other.name} is {offset_text(-other.offset_ms)} that of {self._name}: set it, best by NTP;"

@@ -32,7 +32,7 @@ from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.records import Answer, Query, Write, decode, embed, encode
+from meshfold.mesh.protocol.records import AnswerMessage, Query, Write, decode, embed, encode
 from meshfold.mesh.protocol.writes import WriteOutcome
 from meshfold.mesh.rpc.requester import answer_subject
 from meshfold.security import Identity, OpenedControl
@@ -48,7 +48,7 @@ Request = TypeVar("Request", bound=Query | Write)
 #: What the work on a request returns: at once, or later.
 Outcome = WriteOutcome | Awaitable[WriteOutcome]
 #: Seals the answer to one request.
-_Seal = Callable[[Answer], bytes]
+_Seal = Callable[[AnswerMessage], bytes]
 
 
 class RequestListener(Generic[Request]):
@@ -64,7 +64,7 @@ class RequestListener(Generic[Request]):
         scope: Scope,
         kind: FrameKind,
         record: type[Request],
-        work: Callable[[Identity, Request], Outcome | Awaitable[Answer]],
+        work: Callable[[Identity, Request], Outcome | Awaitable[AnswerMessage]],
         *,
         jobs_max: int,
         jobs_each_max: int,
@@ -145,7 +145,7 @@ class RequestListener(Generic[Request]):
             raise FrameRejected("kind", f"not a {self._record.__name__.lower()}")
         request = self._decode(opened.sender, opened.body)
 
-        def seal(answer: Answer) -> bytes:
+        def seal(answer: AnswerMessage) -> bytes:
             body = encode(structs.replace(answer, share=share))
             return sealing.seal_message(FrameKind.ANSWER, opened.sender, body, answer_subject(opened.header))
 
@@ -153,7 +153,9 @@ class RequestListener(Generic[Request]):
             # After an unclean stop every sender is asked for this proof. Nothing is wrong with its request.
             if opened.stale != RESTARTED:
                 self._refusals.reject(opened.stale, message.subject)
-            self._reply(Answer(nonce=sealing.nonce.current(self._me.clock.mono_ms())), message.reply, seal)
+            self._reply(
+                AnswerMessage(nonce=sealing.nonce.current(self._me.clock.mono_ms())), message.reply, seal
+            )
             return
         if request.share:
             share = self._accept_channel(opened, request.share)
@@ -223,19 +225,19 @@ class RequestListener(Generic[Request]):
         self._open[sender.tag] += 1
         self._scope.isolate("answering a request", finish())
 
-    def _answer(self, outcome: WriteOutcome | Answer) -> Answer:
-        return outcome if isinstance(outcome, Answer) else Answer(embed(outcome))
+    def _answer(self, outcome: WriteOutcome | AnswerMessage) -> AnswerMessage:
+        return outcome if isinstance(outcome, AnswerMessage) else AnswerMessage(embed(outcome))
 
-    def _refusal(self, sender: Identity, error: Exception) -> Answer:
+    def _refusal(self, sender: Identity, error: Exception) -> AnswerMessage:
         refusals = self._refusals
         if isinstance(error, GrantDenied):
             refusals.denied_by_us(error)
         if isinstance(error, MeshfoldError):
-            return Answer.refusing(error)
+            return AnswerMessage.refusing(error)
         # Usually a field of the request has the wrong type.
         refusals.reject("format", f"a question of {sender.name}")
         _log.debug("a question of %s could not be worked on", sender.name, exc_info=error)
-        return Answer.refusing(FrameRejected("format", f"{type(error).__name__}: {error}"))
+        return AnswerMessage.refusing(FrameRejected("format", f"{type(error).__name__}: {error}"))
 
     def _check_member(self, sender: Identity) -> None:
         """Return if the sender was not retired.
@@ -251,11 +253,11 @@ class RequestListener(Generic[Request]):
                 route="",
             )
 
-    def _reply(self, answer: Answer, reply: str, seal: _Seal) -> None:
+    def _reply(self, answer: AnswerMessage, reply: str, seal: _Seal) -> None:
         try:
             self._send(reply, seal(answer))
         except TooLarge as error:
-            self._send(reply, seal(Answer.refusing(error)))
+            self._send(reply, seal(AnswerMessage.refusing(error)))
 
     def _send(self, reply: str, data: bytes) -> None:
         try:

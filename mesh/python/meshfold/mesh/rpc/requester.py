@@ -27,7 +27,7 @@ from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
-from meshfold.mesh.protocol.records import Answer, Query, Write, decode, embed, encode
+from meshfold.mesh.protocol.records import AnswerMessage, Query, Write, decode, embed, encode
 from meshfold.mesh.rpc.answer_checks import check_answer
 from meshfold.security import Header, Identity
 from meshfold.security.channel import Channel, KeyShare, Party
@@ -124,7 +124,7 @@ class Requester:
         subject: str,
         timeout_s: float,
         sent_ms: int,
-    ) -> Answer | None:
+    ) -> AnswerMessage | None:
         """Send a request on a channel. Return None if the recipient does not know the channel, and has done nothing."""
         sealing = self._sealing
         grants = record.grants
@@ -146,14 +146,16 @@ class Requester:
                 subject=subject,
             )
         sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
-        answer = decode(channel.open_answer(data, request), Answer)
+        answer = decode(channel.open_answer(data, request), AnswerMessage)
         if answer.error is not None:
             self._shown.pop(channel, None)
         elif not shown and isinstance(record, Write):
             self._shown[channel] = grants
         return answer
 
-    async def _offering(self, recipient: Identity, record: Query | Write, subject: str, end: float) -> Answer:
+    async def _offering(
+        self, recipient: Identity, record: Query | Write, subject: str, end: float
+    ) -> AnswerMessage:
         """Send a request in a box. It asks for a channel, unless another one has just done so."""
         now_ms = self._me.clock.mono_ms()
         offered_ms = self._offered_ms.get(recipient.tag)
@@ -167,7 +169,7 @@ class Requester:
 
     async def _in_box(
         self, recipient: Identity, record: Query | Write, subject: str, end: float, share: KeyShare | None
-    ) -> Answer:
+    ) -> AnswerMessage:
         public = b"" if share is None else share.public
         for _ in range(ATTEMPTS_MAX):
             nonce = self._nonces.get(recipient.tag, b"")
@@ -199,12 +201,14 @@ class Requester:
         if directory.lookup(tag) == before:
             raise FrameRejected("unwrap", "it cannot open the message, and announces no newer wrapping key")
 
-    def _open_answer(self, data: bytes, expected: Identity, request: bytes, share: KeyShare | None) -> Answer:
+    def _open_answer(
+        self, data: bytes, expected: Identity, request: bytes, share: KeyShare | None
+    ) -> AnswerMessage:
         subject = answer_subject(Header.parse(Introduced.parse(request).sealed))
         opened = self._sealing.open_message(data, subject)
         if opened.sender.tag != expected.tag:
             raise FrameRejected("role", "another node answered")
-        answer = decode(opened.body, Answer)
+        answer = decode(opened.body, AnswerMessage)
         if share is not None and answer.share and not answer.nonce:
             me = self._me
             header = opened.header

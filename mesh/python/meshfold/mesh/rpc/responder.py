@@ -15,7 +15,7 @@ from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
-from meshfold.mesh.protocol.records import Answer, Query, embed
+from meshfold.mesh.protocol.records import AnswerMessage, Query, embed
 from meshfold.mesh.rpc.request_listener import RequestListener
 from meshfold.security import Identity
 
@@ -111,7 +111,7 @@ class Responder:
             self._refusals.reject(error.reason, f"a question of {sender.name}")
             raise
 
-    async def _work(self, sender: Identity, query: Query) -> Answer:
+    async def _work(self, sender: Identity, query: Query) -> AnswerMessage:
         refusals = self._refusals
         try:
             served = self._find(query.command)
@@ -122,5 +122,5 @@ class Responder:
             raise
         refusals.on_query(sender, query.command, None)
         if served.call.about_routes:
-            return Answer(embed(answer), grants=[grant.raw for grant in self._me.grants.values()])
-        return Answer(embed(answer))
+            return AnswerMessage(embed(answer), grants=[grant.raw for grant in self._me.grants.values()])
+        return AnswerMessage(embed(answer))

@@ -23,7 +23,7 @@ from meshfold.mesh.sites.messages import encode, events_of
 from meshfold.mesh.sites.mirror import unwrap
 from meshfold.mesh.sites.vouchers import Vouchers
 from meshfold.mesh.store import Follower, Position
-from meshfold.mesh.store.entry_reader import Delivery
+from meshfold.mesh.store.entry_reader import StreamMessage
 from meshfold.mesh.store.log import DurableLog
 from meshfold.security import Header
 from meshfold.security.epochs import unpack_vector
@@ -99,7 +99,7 @@ class Collector(Follower):
     def _action(self, route: Route[Any]) -> Action:
         return Action.REPLAY_READ
 
-    async def _take(self, entry: Delivery, route: Route[Any], frame: bytes) -> None:
+    async def _take(self, entry: StreamMessage, route: Route[Any], frame: bytes) -> None:
         opener = self._sealing.opener
         tag = Header.parse(frame).sender_tag
         if not is_mirror(route.address):

@@ -9,25 +9,25 @@ from typing import Final, NamedTuple
 
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.protocol.site_names import METADATA
-from meshfold.mesh.sites.journal import LANES_MAX, Journal
+from meshfold.mesh.sites.journal import LANES_MAX, LinkJournal
 from meshfold.mesh.sites.messages import (
     WINDOW_BYTES,
-    Answer,
     Ask,
     Data,
+    LaneReceipt,
     Message,
     Offer,
     Packet,
     Ping,
-    Receipt,
     Signed,
+    SiteAnswer,
     decode,
     decode_packet,
     encode,
 )
-from meshfold.mesh.sites.receiver import Receiver
+from meshfold.mesh.sites.receiver import LaneReceiver
 from meshfold.mesh.sites.rules import ORDINARY, Budget, Rules
-from meshfold.mesh.sites.sender import Sender
+from meshfold.mesh.sites.sender import LaneSender
 from meshfold.security.tunnel import HELLO, Tunnel, check_statement
 
 __all__ = ("SILENT_INTERVALS", "Endpoint", "Now")
@@ -62,7 +62,7 @@ class Endpoint:
     def __init__(
         self,
         tunnel: Tunnel,
-        journal: Journal,
+        journal: LinkJournal,
         rules: Rules,
         *,
         may_leave: Callable[[str], bool],
@@ -81,13 +81,13 @@ class Endpoint:
         self._prune_ms = 0
         self._behind = False
         #: queries and answers that have arrived
-        self.queries: deque[Ask | Answer] = deque(maxlen=QUERIES_MAX)
+        self.queries: deque[Ask | SiteAnswer] = deque(maxlen=QUERIES_MAX)
         self._begin()
 
     def _begin(self) -> None:
         """Assume nothing about the other end: it may have started with another journal."""
-        self._senders: dict[str, Sender] = {}
-        self._receiver = Receiver(self._journal, self._rules, self._refusal)
+        self._senders: dict[str, LaneSender] = {}
+        self._receiver = LaneReceiver(self._journal, self._rules, self._refusal)
         self._present_until_ms = self._call_ms = self._calls = 0
 
     def receive(self, message: bytes, now: Now) -> None:
@@ -127,7 +127,7 @@ class Endpoint:
             self._receiver.take(message, now.wall_ms)
         elif isinstance(message, Signed):
             self._take_statement(message.statement, now)
-        elif isinstance(message, Ask | Answer):
+        elif isinstance(message, Ask | SiteAnswer):
             self.queries.append(message)
         elif not isinstance(message, Ping):
             raise FrameRejected("unsigned", "a statement without a signature")
@@ -139,14 +139,14 @@ class Endpoint:
         message = decode(check_statement(self._tunnel.id, self._tunnel.peer, statement))
         if isinstance(message, Offer):
             self._sign(self._receiver.answer(message, statement, now.wall_ms))
-        elif isinstance(message, Receipt):
+        elif isinstance(message, LaneReceipt):
             for sender in self._senders.values():
                 if sender.lane.id == message.lane:
                     sender.take(message, statement, now.wall_ms)
         else:
             raise FrameRejected("kind", "a statement that is neither an offer nor a receipt")
 
-    def post(self, message: Ask | Answer, now: Now) -> bool:
+    def post(self, message: Ask | SiteAnswer, now: Now) -> bool:
         """Send a query or an answer with the next `poll`. Return False if the other end is away or the budget is spent."""
         possible = (
             now.mono_ms < self._present_until_ms
@@ -209,19 +209,19 @@ class Endpoint:
             totals.period = period
             totals.spent_bytes = max(0, totals.spent_bytes - earned)
 
-    def _allowed_senders(self) -> list[Sender]:
+    def _allowed_senders(self) -> list[LaneSender]:
         for route, lane in self._journal.outgoing.items():
             if route not in self._senders:
-                self._senders[route] = Sender(self._journal, lane, self._rules, self._new_id)
+                self._senders[route] = LaneSender(self._journal, lane, self._rules, self._new_id)
         return [sender for route, sender in self._senders.items() if self._may_leave(route)]
 
-    def _send_parcels(self, senders: list[Sender]) -> None:
+    def _send_parcels(self, senders: list[LaneSender]) -> None:
         """Send by priority, and metadata first within one. Equal lanes take turns."""
         totals = self._totals
         in_flight = sum(sender.in_flight_bytes for sender in senders)
         default = ORDINARY if self._rules.metadata_first else 0
 
-        def rank_of(sender: Sender) -> tuple[int, bool]:
+        def rank_of(sender: LaneSender) -> tuple[int, bool]:
             return default if sender.rank is None else sender.rank, not sender.lane.route.endswith(METADATA)
 
         for (rank, payloads), equals in groupby(sorted(senders, key=rank_of), rank_of):
@@ -239,7 +239,7 @@ class Endpoint:
                 turns.append(sender)
                 self._senders[sender.lane.route] = self._senders.pop(sender.lane.route)
 
-    def _sign(self, message: Offer | Receipt | None) -> None:
+    def _sign(self, message: Offer | LaneReceipt | None) -> None:
         if message is not None:
             self._send(Signed(self._tunnel.sign(encode(message))))
 

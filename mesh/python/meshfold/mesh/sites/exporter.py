@@ -1,4 +1,4 @@
-"""`Exporter`: fills an outgoing lane from this mesh's store, and tells producers what the other site has."""
+"""`LaneExporter`: fills an outgoing lane from this mesh's store, and tells producers what the other site has."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites.chunk_runs import fill_parcels
 from meshfold.mesh.sites.collector import Collector
-from meshfold.mesh.sites.folder import Settings
-from meshfold.mesh.sites.journal import Journal
+from meshfold.mesh.sites.folder import LinkSettings
+from meshfold.mesh.sites.journal import LinkJournal
 from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.messages import IN_FLIGHT_MAX, Parcel, ends_batch, events_of
 from meshfold.mesh.sites.mirror import split_frame
@@ -28,7 +28,7 @@ from meshfold.mesh.store.log import DurableLog
 from meshfold.security import Header
 from meshfold.security.voucher import Voucher
 
-__all__ = ("Exporter",)
+__all__ = ("LaneExporter",)
 
 #: Attempts to tell a producer that its events have arrived.
 ACKNOWLEDGE_ATTEMPTS: Final = 5
@@ -36,7 +36,7 @@ ACKNOWLEDGE_ATTEMPTS: Final = 5
 STALE_INTERVALS: Final = 10
 
 
-class Exporter:
+class LaneExporter:
     """One lane that leaves. The ends must have met.
 
     :param collector: creates a `Collector` from its last four arguments
@@ -48,10 +48,10 @@ class Exporter:
         directory: Directory,
         log: DurableLog,
         collector: Callable[[Route[Any], bytes, bytes, str], Collector],
-        journal: Journal,
+        journal: LinkJournal,
         lane: Lane,
         route: Route[Any],
-        settings: Settings,
+        settings: LinkSettings,
     ) -> None:
         self._clock = clock
         self._directory = directory

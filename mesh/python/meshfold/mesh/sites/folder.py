@@ -19,13 +19,13 @@ from meshfold.mesh.sites.rules import Rules
 from meshfold.security.recipient import Recipient
 from meshfold.security.tunnel import Card
 
-__all__ = ("LinkFolder", "Settings")
+__all__ = ("LinkFolder", "LinkSettings")
 
 FILE: Final = "link.json"
 FILE_BYTES_MAX: Final = 1024 * 1024
 
 
-class Settings(msgspec.Struct, forbid_unknown_fields=True):
+class LinkSettings(msgspec.Struct, forbid_unknown_fields=True):
     """The content of `link.json`."""
 
     relay: str
@@ -99,7 +99,7 @@ class LinkFolder:
             return False
         return True
 
-    def read(self) -> Settings:
+    def read(self) -> LinkSettings:
         """Return the settings.
 
         :raises ConfigError: if there is no such link, or its file is invalid
@@ -109,18 +109,18 @@ class LinkFolder:
             path, FILE_BYTES_MAX, "link", fix="create it with `meshfold link invite` or `meshfold link join`"
         )
         try:
-            return msgspec.json.decode(raw, type=Settings)
+            return msgspec.json.decode(raw, type=LinkSettings)
         except msgspec.MsgspecError as error:
             raise ConfigError(f"{path} is invalid: {error}", item=str(path)) from None
 
-    def write(self, settings: Settings) -> None:
+    def write(self, settings: LinkSettings) -> None:
         """Replace the settings, durably. A running link does not notice it.
 
         :raises OSError: if they cannot be written
         """
         write_private(self.path / FILE, msgspec.json.format(msgspec.json.encode(settings)))
 
-    def admit(self, settings: Settings, card: Card, now_ms: int) -> None:
+    def admit(self, settings: LinkSettings, card: Card, now_ms: int) -> None:
         """Return if a card is that of the other end. The first one that uses the invitation in time is saved as that.
 
         :raises FrameRejected: with reason `time` or `member`

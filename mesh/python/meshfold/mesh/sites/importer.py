@@ -1,4 +1,4 @@
-"""`Importer`: stores the parcels of an incoming lane in this mesh, and again if the broker loses them."""
+"""`LaneImporter`: stores the parcels of an incoming lane in this mesh, and again if the broker loses them."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.protocol.store import Checked, Declared
-from meshfold.mesh.sites.journal import Journal
+from meshfold.mesh.sites.journal import LinkJournal
 from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.mirror import wrap
 from meshfold.mesh.sites.rules import Rules
 from meshfold.mesh.store import DurableLog, Origin, Retention, Sections
-from meshfold.mesh.store.entry import Envelope, fill_entries, pack
+from meshfold.mesh.store.entry import EntryHeader, fill_entries, pack
 
-__all__ = ("Importer",)
+__all__ = ("LaneImporter",)
 
 #: Entries that are tracked until the voters have counted them. Of further ones, only the last of each connection to the broker is:
 #: a broker loses the end of its stream.
 ENTRIES_MAX: Final = 256
 
 
-class Importer:
+class LaneImporter:
     """One lane that enters. Each parcel is one batch of its mirror.
 
     :param fingerprint: see `Mirrored`
@@ -36,7 +36,7 @@ class Importer:
     def __init__(
         self,
         log: DurableLog,
-        journal: Journal,
+        journal: LinkJournal,
         lane: Lane,
         mirror: Route[bytes],
         rules: Rules,
@@ -133,7 +133,7 @@ class Importer:
     async def _append(self, batch: Sections, origin: Origin, declared: Declared) -> None:
         log = self._log
         stamp = await log.wait_for_stamp(self.mirror)
-        for frames in fill_entries(log.seal(self.mirror, batch, stamp, Envelope(0, origin))):
+        for frames in fill_entries(log.seal(self.mirror, batch, stamp, EntryHeader(0, origin))):
             seq = await log.store_patiently(self.mirror, frames, declared)
             self._track(seq, hashlib.sha256(pack(frames)).digest())
 

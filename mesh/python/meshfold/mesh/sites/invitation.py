@@ -18,7 +18,7 @@ from meshfold.mesh.member.enrolment import MemberFolder, enrol_locally
 from meshfold.mesh.member.enrolment.link_grants import link_capabilities
 from meshfold.mesh.member.enrolment.local_enrolment import IDENTITY_MS, grant_locally
 from meshfold.mesh.protocol.site_names import link_node
-from meshfold.mesh.sites.folder import LinkFolder, Settings
+from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold.mesh.sites.rules import Rules
 from meshfold.mesh.transport.nats import check_urls
 from meshfold.security import IssuerCertificate
@@ -83,7 +83,7 @@ def invite(
     folder = LinkFolder(context.state_dir, site)
     until_ms = int((time.time() + valid_s) * 1000)
     with _creating(context, folder, relay, rules, key) as (card, voters):
-        folder.write(Settings(relay, rules, secret := os.urandom(32), card, None, until_ms, voters, b""))
+        folder.write(LinkSettings(relay, rules, secret := os.urandom(32), card, None, until_ms, voters, b""))
     return _Token(name, relay, secret, key, card, voters, until_ms).encode()
 
 
@@ -106,7 +106,9 @@ def join(
         )
     folder = LinkFolder(context.state_dir, site or parsed.site)
     with _creating(context, folder, relay := relay or parsed.relay, rules, parsed.key) as (card, voters):
-        folder.write(Settings(relay, rules, parsed.secret, card, parsed.card, None, voters, parsed.voters))
+        folder.write(
+            LinkSettings(relay, rules, parsed.secret, card, parsed.card, None, voters, parsed.voters)
+        )
     return folder
 
 

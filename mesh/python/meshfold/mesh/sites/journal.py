@@ -1,4 +1,4 @@
-"""`Journal`: the parcels of one end of a link, and how far each lane has come, in SQLite."""
+"""`LinkJournal`: the parcels of one end of a link, and how far each lane has come, in SQLite."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from meshfold.mesh.sites.messages import Mark, Parcel, encode
 from meshfold.mesh.sites.rules import Budget
 from meshfold.mesh.store.sqlite import connect, typed_errors
 
-__all__ = ("LANES_MAX", "Journal", "Totals", "open_journal")
+__all__ = ("LANES_MAX", "LinkJournal", "LinkTotals", "open_journal")
 
 #: Routes in each direction.
 LANES_MAX: Final = 256
@@ -32,7 +32,7 @@ CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
 """
 
 
-class Totals(msgspec.Struct):
+class LinkTotals(msgspec.Struct):
     """The figures of one end, over all its runs."""
 
     #: everything that was sent, the frames in it that were sent for the first time, and the messages that were repairs
@@ -59,7 +59,7 @@ class Totals(msgspec.Struct):
         self.rejected[reason] = self.rejected.get(reason, 0) + 1
 
 
-class Journal:
+class LinkJournal:
     """Changes become durable together, at `commit`. After an error it must be opened again."""
 
     def __init__(self, db: sqlite3.Connection) -> None:
@@ -71,8 +71,8 @@ class Journal:
         lanes = [msgspec.msgpack.decode(state, type=Lane) for state in self._saved.values()]
         self.outgoing = {lane.route: lane for lane in lanes if lane.outgoing}
         self.incoming = {lane.route: lane for lane in lanes if not lane.outgoing}
-        (self._saved[0],) = db.execute("SELECT state FROM totals").fetchone() or (encode(Totals()),)
-        self.totals = msgspec.msgpack.decode(self._saved[0], type=Totals)
+        (self._saved[0],) = db.execute("SELECT state FROM totals").fetchone() or (encode(LinkTotals()),)
+        self.totals = msgspec.msgpack.decode(self._saved[0], type=LinkTotals)
 
     @property
     def lanes(self) -> list[Lane]:
@@ -241,7 +241,7 @@ class Journal:
 
 
 @contextlib.contextmanager
-def open_journal(path: Path) -> Generator[Journal]:
+def open_journal(path: Path) -> Generator[LinkJournal]:
     """Open or create a journal. What is not committed at the end of the block is discarded.
 
     :raises StoreUnavailable: if the disk is full or fails, also within the block
@@ -249,4 +249,4 @@ def open_journal(path: Path) -> Generator[Journal]:
     """
     fix = "remove it; the link fills it again from this mesh's store and from the other site"
     with typed_errors(path, if_damaged=fix), contextlib.closing(connect(path)) as db:
-        yield Journal(db)
+        yield LinkJournal(db)

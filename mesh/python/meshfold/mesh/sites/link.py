@@ -27,14 +27,14 @@ from meshfold.mesh.member.enrolment.link_grants import carried, carries, selects
 from meshfold.mesh.protocol.lineage import SITE_WHY
 from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.site_names import METADATA, address_of, is_mirror, mirror_of
-from meshfold.mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, Check, SoughtEntry
+from meshfold.mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, CheckStream, SoughtEntry
 from meshfold.mesh.protocol.traces import TRACE
 from meshfold.mesh.sites.endpoint import Endpoint, Now
-from meshfold.mesh.sites.folder import LinkFolder, Settings
-from meshfold.mesh.sites.importer import Importer
-from meshfold.mesh.sites.journal import LANES_MAX, Journal, open_journal
+from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
+from meshfold.mesh.sites.importer import LaneImporter
+from meshfold.mesh.sites.journal import LANES_MAX, LinkJournal, open_journal
 from meshfold.mesh.sites.listener import serve
-from meshfold.mesh.sites.messages import Answer, Ask
+from meshfold.mesh.sites.messages import Ask, SiteAnswer
 from meshfold.mesh.sites.parts import Parts
 from meshfold.mesh.sites.queries import LinkNode, SiteQueries
 from meshfold.mesh.sites.relay_connection import RelayConnection
@@ -84,8 +84,8 @@ class _Link:
         parts: Parts,
         node: LinkNode,
         folder: LinkFolder,
-        settings: Settings,
-        journal: Journal,
+        settings: LinkSettings,
+        journal: LinkJournal,
         scope: Scope,
     ) -> None:
         self._parts = parts
@@ -125,7 +125,7 @@ class _Link:
             note=partial(self._note, "relay"),
         )
         self._exported: set[str] = set()
-        self._importers: dict[str, Importer] = {}
+        self._importers: dict[str, LaneImporter] = {}
         self._address = lru_cache(2 * LANES_MAX)(Address.parse)
         self._queries = SiteQueries(me, parts.trust.book, node, folder.site, self._post, settings.our_voters)
         parts.responder.serve(SITE_WHY, self._queries.why)
@@ -152,7 +152,7 @@ class _Link:
     def _now(self) -> Now:
         return Now(self._me.clock.now_ms(), self._me.clock.mono_ms())
 
-    def _post(self, message: Ask | Answer) -> bool:
+    def _post(self, message: Ask | SiteAnswer) -> bool:
         self._wake.set()
         return self._endpoint.post(message, self._now())
 
@@ -301,12 +301,14 @@ class _Link:
                 address = self._address(address_of(name))
                 mirror = mirror_of(address, self._site)
                 fingerprint = "" if is_mirror(name) else theirs.fingerprint
-                self._importers[name] = Importer(self._log, journal, lane, mirror, self._rules, fingerprint)
+                self._importers[name] = LaneImporter(
+                    self._log, journal, lane, mirror, self._rules, fingerprint
+                )
                 self._keep(f"storing {name.replace(address.text, address.short)}", self._importers[name].run)
 
     async def _check_store(self, working: Callable[[], None]) -> None:
         """Have the voters check the stream. That is done once in each interval, so a loss is found within two."""
-        asked: dict[Importer, list[tuple[int, bytes]]] = {}
+        asked: dict[LaneImporter, list[tuple[int, bytes]]] = {}
         for importer in [self._importers[name] for name in self._importers if not self._refusal(name)]:
             if sum(map(len, asked.values())) + len(importer.unchecked) > CHECKED_MAX:
                 await self._check(asked)
@@ -316,12 +318,12 @@ class _Link:
             await self._check(asked)
         working()
 
-    async def _check(self, asked: dict[Importer, list[tuple[int, bytes]]]) -> None:
+    async def _check(self, asked: dict[LaneImporter, list[tuple[int, bytes]]]) -> None:
         sought = [
             SoughtEntry(importer.mirror.address, seq, digest)
             for importer, entries in asked.items()
             for seq, digest in entries
         ]
-        checked = await self._parts.voter_client.ask(DURABLE_CHECK, Check(sought))
+        checked = await self._parts.voter_client.ask(DURABLE_CHECK, CheckStream(sought))
         for importer, entries in asked.items():
             importer.check(entries, checked)

@@ -21,17 +21,17 @@ __all__ = (
     "RANGES_MAX",
     "VOUCHERS_MAX",
     "WINDOW_BYTES",
-    "Answer",
     "Ask",
     "Data",
+    "LaneReceipt",
     "Mark",
     "Message",
     "Offer",
     "Packet",
     "Parcel",
     "Ping",
-    "Receipt",
     "Signed",
+    "SiteAnswer",
     "decode",
     "decode_packet",
     "encode",
@@ -122,7 +122,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
     lag_ms: _Number = 0
 
 
-class Receipt(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class LaneReceipt(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The receiver's statement, in answer to an offer: all up to `head` reached its disk, but for `missed` events."""
 
     lane: _LaneId
@@ -172,14 +172,14 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, tag=5):
     depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTH_MAX)]
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, tag=6):
+class SiteAnswer(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """A record or a JSON document; empty if the site has none."""
 
     id: _LaneId
     document: Annotated[bytes, msgspec.Meta(max_length=ANSWER_BYTES_MAX)]
 
 
-Message = Offer | Receipt | Signed | Data | Ping | Ask | Answer
+Message = Offer | LaneReceipt | Signed | Data | Ping | Ask | SiteAnswer
 
 
 class Packet(NamedTuple):

@@ -18,9 +18,9 @@ from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.sites.collector import Collector
-from meshfold.mesh.sites.exporter import Exporter
-from meshfold.mesh.sites.folder import Settings
-from meshfold.mesh.sites.journal import Journal
+from meshfold.mesh.sites.exporter import LaneExporter
+from meshfold.mesh.sites.folder import LinkSettings
+from meshfold.mesh.sites.journal import LinkJournal
 from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.merge import Merge
 from meshfold.mesh.sites.reader import SiteFollower, SiteSource
@@ -68,7 +68,9 @@ class Parts:
 
         return Merge(self.me, self.trust, self.records, scope, source_of, route, sites, into)
 
-    def exporter(self, journal: Journal, lane: Lane, route: Route[Any], settings: Settings) -> Exporter:
+    def exporter(
+        self, journal: LinkJournal, lane: Lane, route: Route[Any], settings: LinkSettings
+    ) -> LaneExporter:
         """Return what fills one lane of a link."""
         log = self.durable.log
         collector = partial(
@@ -81,4 +83,6 @@ class Parts:
             self.voter_client,
             log,
         )
-        return Exporter(self.me.clock, self.trust.directory, log, collector, journal, lane, route, settings)
+        return LaneExporter(
+            self.me.clock, self.trust.directory, log, collector, journal, lane, route, settings
+        )

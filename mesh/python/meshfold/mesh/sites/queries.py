@@ -32,7 +32,7 @@ from meshfold.mesh.protocol.lineage import (
 )
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, mirror_of
 from meshfold.mesh.protocol.traces import NO_TRACE, TRACE, AskTrace, Span, Trace, merge_spans
-from meshfold.mesh.sites.messages import ANSWER_BYTES_MAX, Answer, Ask
+from meshfold.mesh.sites.messages import ANSWER_BYTES_MAX, Ask, SiteAnswer
 from meshfold.security import GrantBook, Identity
 
 __all__ = ("LinkNode", "SiteQueries")
@@ -81,7 +81,7 @@ class SiteQueries:
         book: GrantBook,
         node: LinkNode,
         site: str,
-        post: Callable[[Ask | Answer], bool],
+        post: Callable[[Ask | SiteAnswer], bool],
         recipient: bytes,
     ) -> None:
         self._node = node
@@ -126,14 +126,14 @@ class SiteQueries:
                 return await asyncio.wait_for(answer, SITE_S if command == "why" else SPANS_S)
         return b""
 
-    async def take(self, message: Ask | Answer) -> None:
+    async def take(self, message: Ask | SiteAnswer) -> None:
         """Take a message of the other end."""
         if isinstance(message, Ask):
             document = b""
             if self._admits(message):
                 with self._working_on(message):
                     document = await self._answer(message)
-            self._post(Answer(message.id, document if len(document) <= ANSWER_BYTES_MAX else b""))
+            self._post(SiteAnswer(message.id, document if len(document) <= ANSWER_BYTES_MAX else b""))
         elif (waiting := self._answers.get(message.id)) is not None and not waiting.done():
             waiting.set_result(message.document)
 

@@ -25,8 +25,8 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.sites.mirror import unwrap
 from meshfold.mesh.sites.vouchers import Vouchers
 from meshfold.mesh.store import Follower, Position, StoredBatch
-from meshfold.mesh.store.entry import Envelope, is_for_reader
-from meshfold.mesh.store.entry_reader import Delivery
+from meshfold.mesh.store.entry import EntryHeader, is_for_reader
+from meshfold.mesh.store.entry_reader import StreamMessage
 from meshfold.mesh.store.follower import TURN_FRAMES
 from meshfold.mesh.store.log import DurableLog
 from meshfold.security import Header
@@ -104,7 +104,7 @@ class SiteFollower(Follower):
         super().__init__(
             me, trust, sealing, refusals, policy_sync, source.log.proofs, self._parcels.entries, [], position
         )
-        self._waiting: deque[tuple[Delivery, Voucher, bytes]] = deque()
+        self._waiting: deque[tuple[StreamMessage, Voucher, bytes]] = deque()
         self._vouchers = Vouchers(voters)
         self._payloads = False
 
@@ -140,7 +140,7 @@ class SiteFollower(Follower):
             raise FrameRejected("cluster", "the voucher is from another mesh")
         if voucher.address.text != source.route.address:
             raise FrameRejected("route", "the voucher is about another route")
-        entry = Delivery(anchor.seq, anchor.time_ns, "", b"", {}, 0)
+        entry = StreamMessage(anchor.seq, anchor.time_ns, "", b"", {}, 0)
         self._payloads = batch.payload is not None
         self.loss_reason = "site_expired" if mirrored.after_gap else "link_loss"
         self._waiting.extend((entry, voucher, frame) for frame in mirrored.frames)
@@ -161,7 +161,7 @@ class SiteFollower(Follower):
         return batch
 
     def _decrypt(
-        self, entry: Delivery, voucher: Voucher, keys: dict[str, bytes], frame: bytes
+        self, entry: StreamMessage, voucher: Voucher, keys: dict[str, bytes], frame: bytes
     ) -> StoredBatch | None:
         header = Header.parse(frame)
         route = self._source.route
@@ -181,6 +181,6 @@ class SiteFollower(Follower):
         whole = self._reassemble(route, opened) if header.kind is FrameKind.CHUNK else opened
         if whole is None:
             return None
-        if voucher.token is not None and Envelope.unwrap(whole.meta)[0].token > voucher.token:
+        if voucher.token is not None and EntryHeader.unwrap(whole.meta)[0].token > voucher.token:
             raise FrameRejected("fence", "nobody has won that token")
         return self._note(entry, route, whole)

@@ -1,4 +1,4 @@
-"""`Receiver`: puts arriving parcels into the journal, in order and once, and answers offers."""
+"""`LaneReceiver`: puts arriving parcels into the journal, in order and once, and answers offers."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ from collections.abc import Callable
 from typing import Final
 
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.sites.journal import LANES_MAX, Journal
+from meshfold.mesh.sites.journal import LANES_MAX, LinkJournal
 from meshfold.mesh.sites.lane import Gap, Lane, Statement
 from meshfold.mesh.sites.messages import (
     RANGES_MAX,
     VOUCHERS_MAX,
     WINDOW_BYTES,
     Data,
+    LaneReceipt,
     Mark,
     Offer,
     Parcel,
-    Receipt,
     short_voucher,
 )
 from meshfold.mesh.sites.rules import Rules
 
-__all__ = ("Receiver",)
+__all__ = ("LaneReceiver",)
 
 #: Bytes of early parcels that a full lane still takes, because they may have been on their way.
 SPARE_BYTES: Final = 4 * WINDOW_BYTES
@@ -32,13 +32,13 @@ SUM_MAX: Final = 2**60
 _BEHIND: Final = "the receiving mesh has not stored the earlier events yet"
 
 
-class Receiver:
+class LaneReceiver:
     """All incoming lanes, for as long as neither end restarts.
 
     :param refusal: says why a route may not enter; empty if it may
     """
 
-    def __init__(self, journal: Journal, rules: Rules, refusal: Callable[[str], str]) -> None:
+    def __init__(self, journal: LinkJournal, rules: Rules, refusal: Callable[[str], str]) -> None:
         self._journal = journal
         self._rules = rules
         self._refusal = refusal
@@ -58,7 +58,7 @@ class Receiver:
         stored = self._journal.entry(lane, lane.done)[0] if lane.done > lane.floor.parcels else lane.floor
         return _BEHIND if lane.head.size_bytes - stored.size_bytes > self._rules.keep_bytes else ""
 
-    def answer(self, offer: Offer, statement: bytes, wall_ms: int) -> Receipt | None:
+    def answer(self, offer: Offer, statement: bytes, wall_ms: int) -> LaneReceipt | None:
         """Return the receipt for an offer, unless a later one has overtaken it. Commit before sending it.
 
         :raises FrameRejected: with reason `limit` for impossible numbers
@@ -73,7 +73,7 @@ class Receiver:
         refused = self._refuses(route)
         lane = journal.incoming.get(route)
         if lane is None and refused:
-            return Receipt(offer.lane, offer.serial, Mark(), refused=refused)
+            return LaneReceipt(offer.lane, offer.serial, Mark(), refused=refused)
         lane = lane or journal.add_lane(route, offer.lane, outgoing=False, latest=offer.latest)
         self._serials[route] = offer.serial
         jumps = lane.id != offer.lane or lane.head.parcels < floor.parcels
@@ -84,10 +84,12 @@ class Receiver:
         if lane.id == offer.lane:
             lane.statement = Statement(statement, offer.head, wall_ms, offer.lag_ms)
         if lane.refused:
-            return Receipt(offer.lane, offer.serial, Mark(), refused=lane.refused)
+            return LaneReceipt(offer.lane, offer.serial, Mark(), refused=lane.refused)
         rules = self._rules
         early = tuple(lane.early.numbers.ranges), lane.early.events, lane.early.size_bytes > rules.keep_bytes
-        return Receipt(lane.id, offer.serial, lane.head, lane.missed, *early, rules.rank(route), rules.budget)
+        return LaneReceipt(
+            lane.id, offer.serial, lane.head, lane.missed, *early, rules.rank(route), rules.budget
+        )
 
     def _jump(self, lane: Lane, offer: Offer, statement: bytes) -> None:
         """Go on at the sender's floor, and keep its signed word for what lies before."""

@@ -19,7 +19,7 @@ from meshfold.core.errors import (
 )
 from meshfold.core.ports import Message, TransportEvent
 from meshfold.mesh.base.clocks import HybridClock
-from meshfold.mesh.sites.journal import Totals
+from meshfold.mesh.sites.journal import LinkTotals
 from meshfold.mesh.sites.messages import WINDOW_BYTES
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX
 from meshfold.mesh.transport import Login, NatsTransport
@@ -45,7 +45,7 @@ class RelayConnection:
         self,
         scope: Scope,
         clock: HybridClock,
-        totals: Totals,
+        totals: LinkTotals,
         tunnel_id: bytes,
         *,
         invites: bool,

@@ -15,10 +15,10 @@ from meshfold.mesh.protocol.figures import clamp
 from meshfold.mesh.protocol.link_report import LaneRow, LinkReport, LinkState, SiteBudget
 from meshfold.mesh.protocol.site_names import METADATA, address_of, mirror_of
 from meshfold.mesh.sites.endpoint import SILENT_INTERVALS
-from meshfold.mesh.sites.folder import LinkFolder, Settings
-from meshfold.mesh.sites.journal import Journal, open_journal
+from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
+from meshfold.mesh.sites.journal import LinkJournal, open_journal
 from meshfold.mesh.sites.lane import Lane
-from meshfold.mesh.sites.messages import Mark, Offer, Parcel, Receipt, decode, events_of
+from meshfold.mesh.sites.messages import LaneReceipt, Mark, Offer, Parcel, decode, events_of
 from meshfold.mesh.store.entry import unpack
 from meshfold.security import Header
 from meshfold.security.tunnel import check_statement, link_id
@@ -42,7 +42,7 @@ class SignedDigest(Digest, frozen=True):
     received_ms: int
 
 
-class Gap(Record, frozen=True):
+class ReportedGap(Record, frozen=True):
     """Events that the sender gave up, with its signed statement in hex."""
 
     events: int
@@ -69,7 +69,7 @@ class LaneVerdict(Record, frozen=True, kw_only=True):
     ours: Digest
     theirs: SignedDigest
     missed: int
-    gaps: list[Gap]
+    gaps: list[ReportedGap]
     events: list[EventRange]
 
 
@@ -93,7 +93,7 @@ def status(folder: LinkFolder) -> LinkReport:
     return report if folder.is_running() else msgspec.structs.replace(report, state="stopped")
 
 
-def describe(site: str, settings: Settings, journal: Journal) -> LinkReport:
+def describe(site: str, settings: LinkSettings, journal: LinkJournal) -> LinkReport:
     """Return the same as `status`, from an open journal."""
     totals = journal.totals
     now_ms = time.time_ns() // 1_000_000
@@ -144,7 +144,7 @@ def _missed(lane: Lane) -> int:
     return lane.missed + given_up
 
 
-def _progress(site: str, journal: Journal, lane: Lane, now_ms: int) -> LaneRow:
+def _progress(site: str, journal: LinkJournal, lane: Lane, now_ms: int) -> LaneRow:
     if lane.outgoing:
         goal = lane.head
         reached = max(lane.theirs, lane.floor, key=lambda mark: mark.parcels)
@@ -175,15 +175,15 @@ def verify(folder: LinkFolder) -> LinkVerdict:
     return LinkVerdict(folder.site, {row.result for row in routes} == {"equal"}, routes)
 
 
-def _signed(settings: Settings, statement: bytes) -> Offer | Receipt | None:
+def _signed(settings: LinkSettings, statement: bytes) -> Offer | LaneReceipt | None:
     with contextlib.suppress(FrameRejected):
         if settings.theirs is not None and statement:
             offer = decode(check_statement(link_id(settings.secret), settings.theirs, statement))
-            return offer if isinstance(offer, Offer | Receipt) else None
+            return offer if isinstance(offer, Offer | LaneReceipt) else None
     return None
 
 
-def _compare(settings: Settings, journal: Journal, lane: Lane) -> LaneVerdict:
+def _compare(settings: LinkSettings, journal: LinkJournal, lane: Lane) -> LaneVerdict:
     signed = _signed(settings, lane.statement.signed)
     theirs = signed.head if signed is not None and signed.lane == lane.id else Mark()
     differs = theirs != lane.theirs or journal.contradicts(lane, theirs)
@@ -200,7 +200,7 @@ def _compare(settings: Settings, journal: Journal, lane: Lane) -> LaneVerdict:
         mark = saved
     missed = _missed(lane) + lane.skipped
     gaps = [
-        Gap(offer.floor.events - gap.after.events, gap.offer.hex())
+        ReportedGap(offer.floor.events - gap.after.events, gap.offer.hex())
         for gap in lane.gaps
         if isinstance(offer := _signed(settings, gap.offer), Offer)
     ]

@@ -107,5 +107,7 @@ class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def rank(self, lane: str) -> int | None:
         """Return the place of a lane's route in `priority`, or `ORDINARY`. None if no route has priority."""
-        places = (place for place, pattern in enumerate(self.priority) if pattern_covers(pattern, address_of(lane)))
+        places = (
+            place for place, pattern in enumerate(self.priority) if pattern_covers(pattern, address_of(lane))
+        )
         return next(places, ORDINARY) if self.priority else None

@@ -1,4 +1,4 @@
-"""`Sender`: decides which parcel of an outgoing lane is sent next.
+"""`LaneSender`: decides which parcel of an outgoing lane is sent next.
 
 No timer repeats a parcel. It counts as lost when the receiver has answered two later offers without having it. So a path that is
 only slow, or down, causes no repairs.
@@ -11,22 +11,22 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from meshfold.mesh.protocol.site_names import address_of
-from meshfold.mesh.sites.journal import Journal
+from meshfold.mesh.sites.journal import LinkJournal
 from meshfold.mesh.sites.lane import Lane, Statement
 from meshfold.mesh.sites.messages import (
     IN_FLIGHT_MAX,
     VOUCHERS_MAX,
     WINDOW_BYTES,
     Data,
+    LaneReceipt,
     Offer,
     Parcel,
-    Receipt,
     short_voucher,
 )
 from meshfold.mesh.sites.rules import Rules, covered
 from meshfold.mesh.store.position import Seen
 
-__all__ = ("Sender",)
+__all__ = ("LaneSender",)
 
 #: Intervals between the offers of a lane that waits for the budget, or is refused.
 WAITING_INTERVALS: Final = 10
@@ -40,10 +40,10 @@ class _Flight(NamedTuple):
     size_bytes: int
 
 
-class Sender:
+class LaneSender:
     """One outgoing lane, for as long as neither end restarts."""
 
-    def __init__(self, journal: Journal, lane: Lane, rules: Rules, new_id: Callable[[], bytes]) -> None:
+    def __init__(self, journal: LinkJournal, lane: Lane, rules: Rules, new_id: Callable[[], bytes]) -> None:
         self._journal = journal
         self.lane = lane
         self._new_id = new_id
@@ -86,7 +86,7 @@ class Sender:
         lag_ms = self._journal.lag_ms(lane, wall_ms)
         return Offer(lane.id, self._serial, lane.route, lane.latest, lane.floor, lane.head, lag_ms)
 
-    def take(self, receipt: Receipt, statement: bytes, wall_ms: int) -> None:
+    def take(self, receipt: LaneReceipt, statement: bytes, wall_ms: int) -> None:
         """Take the answer to an offer."""
         lane = self.lane
         head = receipt.head
@@ -109,7 +109,7 @@ class Sender:
             self._receiver_full = receipt.full
             self._confirm(receipt)
 
-    def _confirm(self, receipt: Receipt) -> None:
+    def _confirm(self, receipt: LaneReceipt) -> None:
         arrived = Seen(
             [(0, receipt.head.parcels), *((low, high) for low, high in receipt.early if low <= high)]
         )

@@ -25,7 +25,7 @@ from meshfold.mesh.store.row_log import Row
 if TYPE_CHECKING:
     from meshfold.core.actors.spec import Note
 
-__all__ = ("Committer", "Input", "Output")
+__all__ = ("Committer", "Input", "SharedOutput")
 
 #: Seconds before the next attempt, while keys are missing, an outbox is full or the disk fails.
 RETRY_S: Final = 0.2
@@ -39,7 +39,7 @@ STATE_KEY: Final = "operators"
 PROBLEM: Final = "durable file"
 
 
-class Output(Protocol):
+class SharedOutput(Protocol):
     """A shared route."""
 
     outbox: Outbox
@@ -82,7 +82,7 @@ class _Cut(NamedTuple):
     """A cut that is not written yet, with the inputs whose positions it has and the events that they delivered for it."""
 
     notes: dict[str, bytes]
-    rows: dict[Output, list[Row]]
+    rows: dict[SharedOutput, list[Row]]
     inputs: list[Input]
     events: int
 
@@ -95,7 +95,7 @@ class Committer:
     ) -> None:
         self._problems = problems
         self.store = store
-        self.outputs: list[Output] = []
+        self.outputs: list[SharedOutput] = []
         self.inputs: list[Input] = []
         self.observers = CutObservers(graph, clock, problems)
         #: The cut that waits for its observers. It is kept, because at the moment of a new one they might be busy again.
@@ -144,7 +144,7 @@ class Committer:
         """Return the last position of an input that has stopped, if it still waits for a cut. None after a torn cut."""
         return None if self._torn else self._last_notes.get(key)
 
-    def remove_output(self, output: Output, *, complete: bool) -> None:
+    def remove_output(self, output: SharedOutput, *, complete: bool) -> None:
         """Remove an output. `complete` says whether all its events are on the disk."""
         if output in self.outputs:
             self.outputs.remove(output)
@@ -237,7 +237,7 @@ class Committer:
         outputs = [output for output in self.outputs if output.in_cut]
         events = self._uncommitted
         notes: dict[str, bytes] = {}
-        due: dict[Output, int] = {}
+        due: dict[SharedOutput, int] = {}
 
         def at_the_cut() -> None:
             # What other threads emit after this moment belongs to the next cut.
@@ -288,7 +288,7 @@ class Committer:
         self._cut_written(cut)
         return not waiting
 
-    async def _write(self, taken: dict[Output, list[Row]], notes: dict[str, bytes]) -> None:
+    async def _write(self, taken: dict[SharedOutput, list[Row]], notes: dict[str, bytes]) -> None:
         """Write staged rows and notes in one transaction."""
         if not taken and not notes:
             return

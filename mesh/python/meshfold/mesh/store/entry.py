@@ -27,7 +27,7 @@ __all__ = (
     "LABEL_HEADER",
     "SNAPSHOT_SCHEMA",
     "Batch",
-    "Envelope",
+    "EntryHeader",
     "Label",
     "Origin",
     "Sections",
@@ -101,7 +101,7 @@ class Origin(NamedTuple):
         return hashlib.sha256(b"MF1 origin" + self.seed).digest()[:8]
 
 
-class Envelope(NamedTuple):
+class EntryHeader(NamedTuple):
     """What a stored frame has in front of the metadata of its batch."""
 
     token: int = 0
@@ -113,7 +113,7 @@ class Envelope(NamedTuple):
         return _ENVELOPE.pack(self.token, len(origin)) + origin + meta
 
     @classmethod
-    def unwrap(cls, section: bytes) -> tuple[Envelope, bytes]:
+    def unwrap(cls, section: bytes) -> tuple[EntryHeader, bytes]:
         """Return the envelope and the metadata of the batch.
 
         :raises FrameRejected: if the section is malformed
@@ -164,7 +164,9 @@ def events_in(frames: Iterable[bytes]) -> int:
     """Count the events of frames. A batch in chunks is counted by the frame with its metadata, which follows them."""
     headers = map(Header.parse, frames)
     return sum(
-        header.n_events for header in headers if header.kind is FrameKind.EVENT and header.schema_id != SNAPSHOT_SCHEMA
+        header.n_events
+        for header in headers
+        if header.kind is FrameKind.EVENT and header.schema_id != SNAPSHOT_SCHEMA
     )
 
 

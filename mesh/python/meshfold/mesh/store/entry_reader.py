@@ -28,7 +28,7 @@ from meshfold.mesh.store.entry import unpack
 from meshfold.mesh.store.jetstream import JetStream
 from meshfold.security import Header
 
-__all__ = ("HEARTBEAT_S", "RETRY_S", "WINDOW_MESSAGES", "Delivery", "EntryReader", "Lag")
+__all__ = ("HEARTBEAT_S", "RETRY_S", "WINDOW_MESSAGES", "EntryReader", "Lag", "StreamMessage")
 
 #: Seconds between the heartbeats of an idle consumer.
 HEARTBEAT_S: Final = 1.0
@@ -56,7 +56,7 @@ _REPLY: Final = re.compile(
 )
 
 
-class Delivery(NamedTuple):
+class StreamMessage(NamedTuple):
     """A message of the stream. Nothing in it is verified."""
 
     seq: int
@@ -97,7 +97,7 @@ class _Consumer:
         self.outages = outages
         self._windowed = windowed
         #: deliveries, subjects for flow control and acknowledgements, and None where the consumer had nothing left
-        self.queue: deque[Delivery | str | None] = deque()
+        self.queue: deque[StreamMessage | str | None] = deque()
         self.size_bytes = 0
         self.delivered = 0
         self.heard = False
@@ -116,7 +116,7 @@ class _Consumer:
                 self.delivered = number
                 self.size_bytes += len(message.data)
                 self.queue.append(
-                    Delivery(seq, time_ns, message.subject, message.data, message.headers, left)
+                    StreamMessage(seq, time_ns, message.subject, message.data, message.headers, left)
                 )
                 if self._windowed and not number % WINDOW_STEP:
                     self.queue.append(message.reply)
@@ -162,7 +162,7 @@ class EntryReader:
         self._silent_max = SILENT_BEATS
         self._heard_at = self._loop.time()
         #: the last message taken, until the consumer is idle
-        self._last: Delivery | None = None
+        self._last: StreamMessage | None = None
         #: whether nothing was stored behind the last message taken
         self.caught_up = False
         #: the answer that created the present consumer
@@ -185,7 +185,7 @@ class EntryReader:
         queue = self._consumer.queue if self._consumer is not None else ()
         if last is not None and frames_left:
             written_ms = last.written_ms(-frames_left)
-        elif waiting := next((item for item in queue if isinstance(item, Delivery)), None):
+        elif waiting := next((item for item in queue if isinstance(item, StreamMessage)), None):
             written_ms = waiting.written_ms(0)
         elif last is not None and (last.left or now_ms - last.time_ns // 1_000_000 <= RECENT_MS):
             written_ms = last.written_ms(-1)
@@ -234,13 +234,13 @@ class EntryReader:
         self._heard_at = self._loop.time()
         self._arrived.set()
 
-    async def next(self) -> Delivery:
+    async def next(self) -> StreamMessage:
         """Return the next message. Cancelling the call loses none. Raises as `open`."""
         while (delivery := await self.poll()) is None:
             pass
         return delivery
 
-    async def poll(self) -> Delivery | None:
+    async def poll(self) -> StreamMessage | None:
         """Return the next message, or None after a heartbeat at the latest. Raises as `open`."""
         consumer = self._consumer
         if consumer is None:
@@ -251,7 +251,7 @@ class EntryReader:
         if not consumer.queue:
             return None
         item = consumer.queue.popleft()
-        if isinstance(item, Delivery):
+        if isinstance(item, StreamMessage):
             consumer.size_bytes -= len(item.data)
             self._after = item.anchor
             self.caught_up = not item.left

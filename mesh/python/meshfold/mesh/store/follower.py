@@ -21,8 +21,8 @@ from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, Envelope, is_for_reader, unpack
-from meshfold.mesh.store.entry_reader import Delivery, EntryReader, Lag
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, EntryHeader, is_for_reader, unpack
+from meshfold.mesh.store.entry_reader import EntryReader, Lag, StreamMessage
 from meshfold.mesh.store.position import TIMES, Position
 from meshfold.mesh.store.proofs import Proofs
 from meshfold.security import Header, Identity, Keyring, Opened
@@ -174,7 +174,7 @@ class Follower:
         self.position = position
         #: the number of the last entry that was read
         self.entry_seq = 0
-        self._frames: deque[tuple[Delivery, Route[Any], bytes]] = deque()
+        self._frames: deque[tuple[StreamMessage, Route[Any], bytes]] = deque()
         self._chunks = Reassembly()
         self._entries_since_chunk = 0
         self._work = 0
@@ -249,7 +249,7 @@ class Follower:
             self._finish(entry)
         return batch
 
-    def _unpack(self, entry: Delivery) -> None:
+    def _unpack(self, entry: StreamMessage) -> None:
         try:
             route = self._routes.get(entry.subject.split(".", 4)[-1])
             if route is None:
@@ -258,7 +258,7 @@ class Follower:
         except FrameRejected as error:
             self._refusals.reject(error.reason, entry.subject)
 
-    def _finish(self, entry: Delivery) -> None:
+    def _finish(self, entry: StreamMessage) -> None:
         """Move the position behind an entry, unless a reader that resumes there would miss chunks."""
         self.entry_seq = entry.seq
         self._entries_since_chunk += 1
@@ -267,7 +267,7 @@ class Follower:
         if not len(self._chunks):
             self.position.anchor = entry.anchor
 
-    async def _take(self, entry: Delivery, route: Route[Any], frame: bytes) -> StoredBatch | None:
+    async def _take(self, entry: StreamMessage, route: Route[Any], frame: bytes) -> StoredBatch | None:
         header = Header.parse(frame)
         payloads = self._actions[route.address] is not Action.META_READ
         if not is_for_reader(header, payloads=payloads):
@@ -324,11 +324,11 @@ class Follower:
             return None
         return None if whole is None else Opened(header, opened.sender, *whole)
 
-    def _note(self, entry: Delivery, route: Route[Any], opened: Opened) -> StoredBatch | None:
+    def _note(self, entry: StreamMessage, route: Route[Any], opened: Opened) -> StoredBatch | None:
         """Add a batch to the position, and return it unless it was there."""
         header = opened.header
         sender = opened.header.sender_tag
-        (token, origin), meta = Envelope.unwrap(opened.meta)
+        (token, origin), meta = EntryHeader.unwrap(opened.meta)
         ids = (sender, header.incarnation) if origin is None else (origin.producer, origin.incarnation)
         first = header.first_seq
         last = header.first_seq + header.n_events - 1

@@ -17,7 +17,7 @@ from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.snapshots import check_token, load_values
 from meshfold.mesh.store.source import Source
-from meshfold.mesh.store.values import Part
+from meshfold.mesh.store.values import SnapshotPart
 
 __all__ = ("LatestRead",)
 
@@ -90,8 +90,10 @@ class LatestRead(DurableRead):
             await check_token(self._log, follower, batch)
             self._token = batch.token
         if batch.schema_id == SNAPSHOT_SCHEMA:
-            part, _ = Part.of(batch)
-            ranges = ((source, *span) for source, seen in part.position.sources.items() for span in seen.ranges)
+            part, _ = SnapshotPart.of(batch)
+            ranges = (
+                (source, *span) for source, seen in part.position.sources.items() for span in seen.ranges
+            )
             return part.index + 1 < part.count or all(self._applied.has(*span) for span in ranges)
         if batch.token < self._token:
             self._drop(batch, "late", batch.count)

@@ -20,7 +20,7 @@ from meshfold.core.errors import StoreUnavailable
 from meshfold.mesh.store.row_log import SALT_BYTES, Row, RowLog
 from meshfold.mesh.store.sqlite import connect, typed_errors, unavailable
 
-__all__ = ("LocalStore", "Totals")
+__all__ = ("LocalStore", "OutboxTotals")
 
 T = TypeVar("T")
 #: The result of a call, and its work. None closes the file.
@@ -41,7 +41,7 @@ _SALT: Final = "salt of the row log"
 _IF_DAMAGED: Final = "restore it, or remove it and lose the events and positions in it"
 
 
-class Totals(NamedTuple):
+class OutboxTotals(NamedTuple):
     """Some rows of an outbox: the highest number, and the sums."""
 
     last: int = 0
@@ -153,20 +153,20 @@ class LocalStore:
         """Return a note, or None."""
         return await self._call(lambda db: _note(db, key))
 
-    async def totals(self, route: str, after: int = 0) -> Totals:
+    async def totals(self, route: str, after: int = 0) -> OutboxTotals:
         """Sum up the rows of a route after a number."""
         query = (
             "SELECT max(number), sum(events), sum(length(frames)) FROM outbox WHERE route = ? AND number > ?"
         )
 
-        def work(db: sqlite3.Connection) -> Totals:
+        def work(db: sqlite3.Connection) -> OutboxTotals:
             (sums,) = db.execute(query, (route, after)).fetchall()
             last, events, size = (value or 0 for value in sums)
             for row in self._logged(route, max(after, last)):
                 last = row.number
                 events = events + row.events
                 size = size + len(row.frames)
-            return Totals(last, events, size)
+            return OutboxTotals(last, events, size)
 
         return await self._call(work)
 
@@ -188,11 +188,11 @@ class LocalStore:
 
         return await self._call(work)
 
-    async def evict(self, route: str, excess: Totals, before_ms: int) -> Totals:
+    async def evict(self, route: str, excess: OutboxTotals, before_ms: int) -> OutboxTotals:
         """Delete the oldest rows up to `excess.last` that are before a time, or within the excess. Return what was deleted."""
 
-        def work(db: sqlite3.Connection) -> Totals:
-            gone = Totals()
+        def work(db: sqlite3.Connection) -> OutboxTotals:
+            gone = OutboxTotals()
             cursor = db.execute(
                 "SELECT number, at_ms, events, length(frames) FROM outbox WHERE route = ? AND number <= ? ORDER BY number",
                 (route, excess.last),
@@ -205,7 +205,7 @@ class LocalStore:
                     and gone.size_bytes >= excess.size_bytes
                 ):
                     break
-                gone = Totals(number, gone.events + events, gone.size_bytes + size)
+                gone = OutboxTotals(number, gone.events + events, gone.size_bytes + size)
             cursor.close()
             if gone.last:
                 with self._transaction(db):

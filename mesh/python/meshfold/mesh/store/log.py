@@ -41,8 +41,8 @@ from meshfold.mesh.protocol.store import (
     AskState,
     Declare,
     Declared,
-    Follow,
     Following,
+    FollowRoutes,
     ListedRoute,
     ListRoutes,
     Retention,
@@ -52,7 +52,7 @@ from meshfold.mesh.protocol.store import (
 )
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.store.entry import Batch, Envelope, Origin, events_in, fill_entries, pack
+from meshfold.mesh.store.entry import Batch, EntryHeader, Origin, events_in, fill_entries, pack
 from meshfold.mesh.store.entry_reader import RETRY_S, EntryReader
 from meshfold.mesh.store.follower import KEY_POLL_S, Follower, key_is_gone
 from meshfold.mesh.store.jetstream import JetStream
@@ -164,7 +164,7 @@ class DurableLog:
         route: Route[Any],
         batch: Batch,
         stamp: int,
-        envelope: Envelope,
+        envelope: EntryHeader,
         schema_id: bytes | None = None,
         address: Address | None = None,
     ) -> list[bytes]:
@@ -267,7 +267,7 @@ class DurableLog:
         if not batch.payload:
             raise WiringError("a stored batch needs a payload section", item=route.text)
         stamp = await self.wait_for_stamp(route)
-        entries = fill_entries(self.seal(route, batch, stamp, Envelope(token, origin)))
+        entries = fill_entries(self.seal(route, batch, stamp, EntryHeader(token, origin)))
         try:
             numbers = [await self.store_patiently(route, frames, declared) for frames in entries]
         except StoreDamaged:
@@ -281,7 +281,7 @@ class DurableLog:
         start = position or Position()
 
         async def create(inbox: str, after: Anchor) -> Following:
-            query = Follow([route.address for route in routes], inbox, after, start.since_ns)
+            query = FollowRoutes([route.address for route in routes], inbox, after, start.since_ns)
             following = await self._voters.ask(DURABLE_FOLLOW, query)
             start.since_ns = following.since_ns
             for writer in following.writers:

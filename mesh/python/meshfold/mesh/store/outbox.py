@@ -16,10 +16,10 @@ import msgspec
 
 from meshfold.mesh.protocol.store import Declared, Retention
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX, pack
-from meshfold.mesh.store.local_store import LocalStore, Totals
+from meshfold.mesh.store.local_store import LocalStore, OutboxTotals
 from meshfold.mesh.store.row_log import Row
 
-__all__ = ("Outbox", "Receipt")
+__all__ = ("BrokerReceipt", "Outbox")
 
 #: Bytes of unsent rows that are also kept in memory.
 RECENT_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -29,7 +29,7 @@ RECEIPTS_SAVED_MAX: Final = 4096
 BACKLOG_MS: Final = 2000
 
 
-class Receipt(NamedTuple):
+class BrokerReceipt(NamedTuple):
     """An entry that the broker has acknowledged. With it, all rows up to `number` are sent."""
 
     number: int
@@ -40,7 +40,7 @@ class Receipt(NamedTuple):
 class _Progress(msgspec.Struct):
     declared: Declared | None = None
     confirmed: int = 0
-    receipts: list[Receipt] = []
+    receipts: list[BrokerReceipt] = []
 
 
 class Outbox:
@@ -57,7 +57,7 @@ class Outbox:
         self.is_open = False
         #: the last row that was added, is on the disk, and was confirmed
         self.last = self.written = self.confirmed = 0
-        self.receipts: deque[Receipt] = deque()
+        self.receipts: deque[BrokerReceipt] = deque()
         #: the generation of the stream that has the confirmed rows
         self.declared: Declared | None = None
         self.events = self.size_bytes = 0
@@ -140,7 +140,7 @@ class Outbox:
         self.notify()
         return row
 
-    def acknowledged(self, receipts: list[Receipt]) -> None:
+    def acknowledged(self, receipts: list[BrokerReceipt]) -> None:
         """Add the receipts of the next rows. The caller notifies."""
         self.receipts.extend(receipts)
         self._drop_recent()
@@ -169,7 +169,7 @@ class Outbox:
     async def evict(self, retention: Retention, now_ms: int) -> None:
         """Delete confirmed rows that the broker need not keep any more, or that take the space for new ones."""
         size_bytes = min(retention.size_bytes, self.limit_bytes * 3 // 4)
-        excess = Totals(
+        excess = OutboxTotals(
             self.confirmed, self.events - (retention.events or self.events), self.size_bytes - size_bytes
         )
         before_ms = 0 if retention.age_s is None else now_ms - int(retention.age_s * 1000)
@@ -177,9 +177,9 @@ class Outbox:
 
     async def evict_up_to(self, number: int) -> None:
         """Delete rows that a confirmed snapshot replaces."""
-        self._evicted(await self._store.evict(self._route, Totals(number, 0, self.size_bytes), 0))
+        self._evicted(await self._store.evict(self._route, OutboxTotals(number, 0, self.size_bytes), 0))
 
-    def _evicted(self, gone: Totals) -> None:
+    def _evicted(self, gone: OutboxTotals) -> None:
         self.events -= gone.events
         self.size_bytes -= gone.size_bytes
         self.notify()

@@ -17,7 +17,7 @@ from meshfold.mesh.live.base import Bridge, Level
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.committer import Committer
-from meshfold.mesh.store.entry import Envelope
+from meshfold.mesh.store.entry import EntryHeader
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.sealing_queue import SealingQueue
@@ -73,7 +73,7 @@ class DurableShare(Bridge):
         self.staged = self.writer.staged
         self.outbox = self.writer.outbox
         self._sender = self.writer.sender
-        self._envelope = Envelope(options.token.number if options.token else 0)
+        self._envelope = EntryHeader(options.token.number if options.token else 0)
         self._loop_thread: int | None = None
         #: the last events that readers have acknowledged
         self._acknowledged = {"stored": 0, "replicated": 0}

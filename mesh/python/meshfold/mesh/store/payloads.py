@@ -28,7 +28,7 @@ from meshfold.mesh.protocol.live import ChunkPart, ChunkQuery
 from meshfold.mesh.protocol.store import DURABLE_CHUNK, Declared, FetchChunk, chunk_id
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.store.entry import Envelope, Sections, unpack
+from meshfold.mesh.store.entry import EntryHeader, Sections, unpack
 from meshfold.mesh.store.jetstream import NO_MESSAGE
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
@@ -109,7 +109,7 @@ class StoredPayloads:
         try:
             async with asyncio.timeout(timeout_s):
                 stamp = await log.wait_for_stamp(route)
-                frames = log.seal(route, batch, stamp, Envelope(), address=chunk_address(route.addr))
+                frames = log.seal(route, batch, stamp, EntryHeader(), address=chunk_address(route.addr))
                 why = "the broker does not answer"
                 await log.store_patiently(route, frames, declared, subject)
         except TimeoutError:
@@ -135,7 +135,7 @@ class StoredPayloads:
             writer, message = stored
             try:
                 opened = await self._open(event.route, unpack(message.data)[0], writer)
-                meta = Envelope.unwrap(opened.meta)[1]
+                meta = EntryHeader.unwrap(opened.meta)[1]
                 if meta[:-1] != name:
                     raise FrameRejected("route", "another chunk")
                 return ChunkPart(opened.payload or b"", bool(meta[-1]))

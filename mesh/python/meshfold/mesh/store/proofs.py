@@ -19,7 +19,7 @@ from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.protocol.store import DURABLE_PROVE, DURABLE_STATE, AskState, Proof, Prove, Writer
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.store.entry_reader import Delivery
+from meshfold.mesh.store.entry_reader import StreamMessage
 from meshfold.security import Grant, GrantBook, Identity
 from meshfold.security.stored import Attestation
 
@@ -76,14 +76,14 @@ class Proofs:
         with contextlib.suppress(MeshfoldError):
             await self._voters.ask_once(DURABLE_STATE, AskState(address, gap_after=after_seq), PENDING_S)
 
-    async def attestation(self, address: Address, writer: bytes, entry: Delivery) -> Attestation | None:
+    async def attestation(self, address: Address, writer: bytes, entry: StreamMessage) -> Attestation | None:
         """Return the attestation that names an entry, or None if there will be none. Waits for the voters.
 
         :raises GrantDenied: if this node may not read the route
         """
         return await self._attestation(address, writer, entry, unless_owner=False)
 
-    async def writer(self, address: Address, tag: bytes, entry: Delivery) -> Identity:
+    async def writer(self, address: Address, tag: bytes, entry: StreamMessage) -> Identity:
         """Return the identity of the node that an entry names as its writer. Waits for the voters if it needs them.
 
         :raises FrameRejected: with reason `role` if that node was not entitled to store it
@@ -103,7 +103,7 @@ class Proofs:
         return tag in self._writers and self._book.probe(tag, Action.OWN, address).allowed
 
     async def _attestation(
-        self, address: Address, tag: bytes, entry: Delivery, *, unless_owner: bool
+        self, address: Address, tag: bytes, entry: StreamMessage, *, unless_owner: bool
     ) -> Attestation | None:
         digest = hashlib.sha256(entry.data).digest()
         known = self._attestations.get((address.text, tag))

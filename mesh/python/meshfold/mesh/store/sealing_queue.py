@@ -11,7 +11,7 @@ from typing import Final
 from meshfold.core import EdgeCounters, Graph
 from meshfold.core.errors import QueueFull, TooLarge
 from meshfold.core.model.policy import FlowPolicy
-from meshfold.mesh.store.entry import Envelope
+from meshfold.mesh.store.entry import EntryHeader
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.writer import RouteWriter
 
@@ -35,7 +35,7 @@ class SealingQueue:
         graph: Graph,
         log: DurableLog,
         writer: RouteWriter,
-        envelope: Envelope,
+        envelope: EntryHeader,
         flow: FlowPolicy,
         on_ready: Callable[[], None],
     ) -> None:

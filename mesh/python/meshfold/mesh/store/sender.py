@@ -1,4 +1,4 @@
-"""`Sender`: brings the rows of an outbox to the broker, and keeps them there.
+"""`OutboxSender`: brings the rows of an outbox to the broker, and keeps them there.
 
 One entry is under way at a time, so a lost one is never overtaken. Rows that wait meanwhile share the next entry.
 """
@@ -17,12 +17,12 @@ from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX, events_in, fill_entries, pack, unpack
 from meshfold.mesh.store.entry_reader import RETRY_S
 from meshfold.mesh.store.log import DurableLog
-from meshfold.mesh.store.outbox import Outbox, Receipt
+from meshfold.mesh.store.outbox import BrokerReceipt, Outbox
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.row_log import Row
 from meshfold.security.stored import Attestation
 
-__all__ = ("Sender",)
+__all__ = ("OutboxSender",)
 
 #: Seconds for which the voters are asked whether the stream is intact. After that, sending goes on without them.
 VERIFY_S: Final = 3.0
@@ -41,7 +41,7 @@ def _entries(rows: list[Row]) -> list[tuple[bytes, int]]:
     return [(pack(frames), events_in(frames)) for frames in entries]
 
 
-class Sender:
+class OutboxSender:
     """Sends one outbox.
 
     :param declare: asks the voters, who check the stream before they answer
@@ -144,10 +144,12 @@ class Sender:
         rows = await outbox.read(sent, last)
         if not rows:
             # An earlier run sent them, and ended before they were on the disk.
-            outbox.acknowledged([Receipt(last, 0, b"")])
+            outbox.acknowledged([BrokerReceipt(last, 0, b"")])
             return
         *parts, end = await self._store(rows, outbox.declared)
-        outbox.acknowledged([*(Receipt(sent, *part) for part in parts), Receipt(rows[-1].number, *end)])
+        outbox.acknowledged(
+            [*(BrokerReceipt(sent, *part) for part in parts), BrokerReceipt(rows[-1].number, *end)]
+        )
 
     async def _store(self, rows: list[Row], declared: Declared) -> list[tuple[int, bytes]]:
         stored = [await self._log.store(self._route, *entry, declared) for entry in _entries(rows)]
@@ -161,12 +163,14 @@ class Sender:
         await outbox.until(lambda: outbox.written >= outbox.confirmed)
         missing = await self._missing()
         first = None
-        receipts: list[Receipt] = []
+        receipts: list[BrokerReceipt] = []
         while missing and (rows := await outbox.read(after, outbox.confirmed)):
             lost = [row for row in rows if not missing.isdisjoint(map(hash, unpack(row.frames)))]
             if lost:
                 first = first or lost[0].number
-                receipts += [Receipt(lost[0].number - 1, *row) for row in await self._store(lost, declared)]
+                receipts += [
+                    BrokerReceipt(lost[0].number - 1, *row) for row in await self._store(lost, declared)
+                ]
                 self.refilled += sum(row.events for row in lost)
             after = rows[-1].number
         if first is not None:

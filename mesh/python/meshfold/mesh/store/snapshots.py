@@ -14,7 +14,7 @@ from meshfold.core.errors import FrameRejected, TooLarge
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.rpc.voter_client import TRANSIENT
-from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, Envelope, Sections
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, EntryHeader, Sections
 from meshfold.mesh.store.entry_reader import RETRY_S
 from meshfold.mesh.store.follower import Follower, StoredBatch
 from meshfold.mesh.store.log import DurableLog
@@ -74,7 +74,7 @@ class Snapshots:
         log: DurableLog,
         route: Route[Any],
         outbox: Outbox,
-        envelope: Envelope,
+        envelope: EntryHeader,
         add: Callable[[list[bytes]], None],
     ) -> None:
         self._me = me
@@ -136,7 +136,7 @@ class Snapshots:
         while (stamp := self._log.stamp(self._route)) is None:  # noqa: ASYNC110 - until the keys are here
             await asyncio.sleep(RETRY_S)
         sealed = [
-            self._log.seal(self._route, part, stamp, Envelope(token), SNAPSHOT_SCHEMA) for part in parts
+            self._log.seal(self._route, part, stamp, EntryHeader(token), SNAPSHOT_SCHEMA) for part in parts
         ]
         size_bytes = sum(len(frame) + 4 for frames in sealed for frame in frames)
         limit = self._outbox.limit_bytes // 2

@@ -19,7 +19,7 @@ from meshfold.mesh.store.follower import StoredBatch
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.task_tokens import TaskTokens
 
-__all__ = ("FENCE", "Part", "Values")
+__all__ = ("FENCE", "SnapshotPart", "Values")
 
 #: Bytes of values in one part of a snapshot, each counted with `ROW_BYTES` more.
 PART_BYTES: Final = 384 * 1024
@@ -38,7 +38,7 @@ class _Row(msgspec.Struct, array_like=True):
     hlc: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
-class Part(msgspec.Struct, array_like=True):
+class SnapshotPart(msgspec.Struct, array_like=True):
     """The metadata section of a snapshot's frame. Its payload section is the list of the rows' payloads."""
 
     snapshot: bytes
@@ -48,7 +48,7 @@ class Part(msgspec.Struct, array_like=True):
     rows: list[_Row]
 
     @classmethod
-    def of(cls, batch: StoredBatch) -> tuple[Part, list[bytes] | list[None]]:
+    def of(cls, batch: StoredBatch) -> tuple[SnapshotPart, list[bytes] | list[None]]:
         """Return the part in a batch, and its payloads.
 
         :raises FrameRejected: with reason `snapshot` if it is malformed
@@ -67,7 +67,7 @@ class Part(msgspec.Struct, array_like=True):
 
 #: A snapshot without parts. It has no values, and only shows the token of a new leader.
 FENCE: Final = Sections(
-    1, 1, msgspec.msgpack.encode(Part(b"", 0, 0, Position(), [])), msgspec.msgpack.encode([])
+    1, 1, msgspec.msgpack.encode(SnapshotPart(b"", 0, 0, Position(), [])), msgspec.msgpack.encode([])
 )
 
 
@@ -137,12 +137,13 @@ class Values:
                 known = [value, *known]
             else:
                 known = [
-                    value if other.source == value.source and other.first_seq < seq else other for other in known
+                    value if other.source == value.source and other.first_seq < seq else other
+                    for other in known
                 ]
             self._keys[key] = known
 
     def _apply_part(self, batch: StoredBatch) -> None:
-        part, payloads = Part.of(batch)
+        part, payloads = SnapshotPart.of(batch)
         self._end_run()
 
         def is_included(batch: StoredBatch) -> bool:
@@ -151,7 +152,8 @@ class Values:
         if part.count and part.index + 1 == part.count and batch.token:
             # Values with a lower token are either among its rows, or were stored after the token had risen.
             self._keys = {
-                key: [value for value in known if value.token >= batch.token] for key, known in self._keys.items()
+                key: [value for value in known if value.token >= batch.token]
+                for key, known in self._keys.items()
             }
         for row, payload in zip(part.rows, payloads, strict=True):
             newer = [value for value in self._keys.get(row.key, ()) if not is_included(value)]
@@ -174,7 +176,13 @@ class Values:
                     groups = [*groups, []]
                     size = 0
                 row = _Row(
-                    key, newest.producer, newest.incarnation, newest.first_seq, newest.schema_id, newest.meta, newest.hlc
+                    key,
+                    newest.producer,
+                    newest.incarnation,
+                    newest.first_seq,
+                    newest.schema_id,
+                    newest.meta,
+                    newest.hlc,
                 )
                 groups[-1].append((row, newest.payload or b""))
                 size += more
@@ -183,7 +191,7 @@ class Values:
             Sections(
                 index + 1,
                 1,
-                encode(Part(name, index, len(groups), self._position, [row for row, _ in group])),
+                encode(SnapshotPart(name, index, len(groups), self._position, [row for row, _ in group])),
                 encode([payload for _, payload in group]),
             )
             for index, group in enumerate(groups)

@@ -16,12 +16,12 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.committer import Committer
-from meshfold.mesh.store.entry import Batch, Envelope
+from meshfold.mesh.store.entry import Batch, EntryHeader
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.outbox import Outbox
 from meshfold.mesh.store.row_log import Row
-from meshfold.mesh.store.sender import Sender
+from meshfold.mesh.store.sender import OutboxSender
 
 __all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
 
@@ -65,7 +65,7 @@ class RouteWriter:
         #: the events that were queued in this run
         self.events = 0
         self.outbox = Outbox(committer.store, key, options.outbox_bytes, send_early=not in_cut)
-        self.sender = Sender(
+        self.sender = OutboxSender(
             log,
             route,
             me.identity.tag,
@@ -83,7 +83,7 @@ class RouteWriter:
         self.events += events
         self._committer.wake()
 
-    async def append(self, batch: Batch, envelope: Envelope) -> None:
+    async def append(self, batch: Batch, envelope: EntryHeader) -> None:
         """Seal and queue a batch. Return when the broker has it. If the call is cancelled or fails, it may still be sent.
 
         :raises StoreUnavailable: if the store is full, or the disk fails and the outbox is full

@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 from meshfold.mesh.protocol.report import Report
 from meshfold.mesh.telemetry.health_server import TEXT, HealthServer, Page, PageRequest
 from meshfold.mesh.telemetry.metrics import METRIC_SECTIONS, content_type, render
-from meshfold.mesh.telemetry.readiness import Check, page_of, readiness_checks
+from meshfold.mesh.telemetry.readiness import HealthLine, page_of, readiness_checks
 
 __all__ = ("HealthSource", "Reports", "serve_health", "share_health")
 
@@ -64,9 +64,9 @@ class _Pages:
     def live(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
         try:
             self._require_loops()
-            check = Check("loop", "passed", "answers")
+            check = HealthLine("loop", "passed", "answers")
         except _LoopStuck as error:
-            check = Check("loop", "failed", str(error))
+            check = HealthLine("loop", "failed", str(error))
         return _answer("livez", [check], request)
 
     def _started(self) -> bool:
@@ -74,7 +74,9 @@ class _Pages:
 
     def startup(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
         check = (
-            Check("started", "passed", "yes") if self._started() else Check("started", "failed", "not yet")
+            HealthLine("started", "passed", "yes")
+            if self._started()
+            else HealthLine("started", "failed", "not yet")
         )
         return _answer("startup", [check], request)
 
@@ -82,17 +84,17 @@ class _Pages:
         try:
             reports = self._reports(("bridges",) if request.verbose else ())
         except _LoopStuck as error:
-            return _answer("readyz", [Check("loop", "failed", str(error))], request)
-        checks: list[Check] = []
+            return _answer("readyz", [HealthLine("loop", "failed", str(error))], request)
+        checks: list[HealthLine] = []
         for name, report in reports.items():
             if report is None:
-                checks.append(Check(f"node {name}", "failed", "does not take part"))
+                checks.append(HealthLine(f"node {name}", "failed", "does not take part"))
                 continue
             prefix = f"{name} " if len(reports) > 1 else ""
             checks += (replace(check, name=prefix + check.name) for check in readiness_checks(report))
         # Its parts may be ready before the node has started.
         if not checks or not self._started():
-            checks.append(Check("node", "failed", "starting"))
+            checks.append(HealthLine("node", "failed", "starting"))
         return _answer("readyz", checks, request)
 
     def metrics(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
@@ -104,7 +106,7 @@ class _Pages:
         return HTTPStatus.OK, content_type(request.accept), page
 
 
-def _answer(title: str, checks: list[Check], request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
+def _answer(title: str, checks: list[HealthLine], request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
     ok, text = page_of(title, checks, verbose=request.verbose)
     return HTTPStatus.OK if ok else HTTPStatus.SERVICE_UNAVAILABLE, TEXT, text.encode()
 

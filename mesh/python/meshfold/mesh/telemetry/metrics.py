@@ -20,7 +20,7 @@ from prometheus_client.samples import Exemplar
 
 from meshfold.core.model.registry import DROP_REASONS, REJECT_REASONS
 from meshfold.mesh.protocol.findings import findings
-from meshfold.mesh.protocol.problem import Kind
+from meshfold.mesh.protocol.problem import ProblemKind
 from meshfold.mesh.protocol.report import Report
 from meshfold.mesh.protocol.route_rows import BridgeRow, Latencies, QueueRow
 
@@ -184,7 +184,7 @@ def _problem_metric(reports: list[Report]) -> Metric:
     counts = Counter[_Labels]()
     for report in reports:
         # A node without problems has a series, too.
-        counts[report.name, "error", Kind.NODE.value] += 0
+        counts[report.name, "error", ProblemKind.NODE.value] += 0
         for problem in findings({report.name: report}):
             counts[report.name, problem.severity, str(problem.kind)] += problem.count
     problems = _Table(("node", "severity", "kind"), list(counts.items()))

@@ -18,14 +18,14 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.telemetry.settings import GRPC, TelemetrySettings
 from meshfold.mesh.telemetry.spans import SpanAttributes, Value, describe
 
-__all__ = ("Exporter", "SpanFactory", "otlp_exporter", "require_exporter")
+__all__ = ("OtlpExporter", "SpanFactory", "otlp_exporter", "require_exporter")
 
 log = logging.getLogger("meshfold.telemetry")
 
 INSTALL = "pip install 'meshfold[otel]'"
 
 
-class Exporter(Protocol):
+class OtlpExporter(Protocol):
     """Exports spans. `export` is called by one thread and may block for seconds."""
 
     def export(self, spans: Sequence[Any]) -> bool:
@@ -71,7 +71,7 @@ def require_exporter() -> None:
             raise _missing(error) from error
 
 
-def otlp_exporter(settings: TelemetrySettings) -> Exporter:
+def otlp_exporter(settings: TelemetrySettings) -> OtlpExporter:
     """Create an OTLP exporter.
 
     :raises ConfigError: if OpenTelemetry is not installed, or one of its variables cannot be used

@@ -12,24 +12,24 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from meshfold.mesh.protocol.findings import bridge_problem, findings
-from meshfold.mesh.protocol.problem import Kind, Problem
+from meshfold.mesh.protocol.problem import Problem, ProblemKind
 from meshfold.mesh.protocol.report import Report
 
-__all__ = ("Check", "page_of", "readiness_checks")
+__all__ = ("HealthLine", "page_of", "readiness_checks")
 
 #: The kinds of problems with which a node is not ready, and the names of their checks.
 _UNREADY: Final[dict[str, str]] = {
-    Kind.GRANTS: "grants",
-    Kind.BROKER: "broker",
-    Kind.PROGRESS: "progress",
-    Kind.CONTROL_LOG: "control log",
-    Kind.BRIDGE: "bridges",
+    ProblemKind.GRANTS: "grants",
+    ProblemKind.BROKER: "broker",
+    ProblemKind.PROGRESS: "progress",
+    ProblemKind.CONTROL_LOG: "control log",
+    ProblemKind.BRIDGE: "bridges",
 }
 _MARKS: Final = {"passed": "+", "failed": "-", "error": "!", "warning": "!"}
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class HealthLine:
     """A line of a health page. Only `failed` fails the page. `error` and `warning` are other problems."""
 
     name: str
@@ -37,41 +37,45 @@ class Check:
     detail: str
 
 
-def readiness_checks(report: Report) -> list[Check]:
+def readiness_checks(report: Report) -> list[HealthLine]:
     """Return the checks of a node. If the report has the rows of bridges, there is one for each."""
     problems = findings({report.name: report})
     kinds = {problem.kind for problem in problems}
     passed = {
-        Kind.GRANTS: f"{report.grants} held",
-        Kind.BROKER: "connected",
-        Kind.PROGRESS: f"a heartbeat came back {report.echo_age_s or 0:.1f} s ago",
+        ProblemKind.GRANTS: f"{report.grants} held",
+        ProblemKind.BROKER: "connected",
+        ProblemKind.PROGRESS: f"a heartbeat came back {report.echo_age_s or 0:.1f} s ago",
     }
     if report.voter is not None:
-        passed[Kind.CONTROL_LOG] = "takes part"
-    checks = [Check(_UNREADY[kind], "passed", detail) for kind, detail in passed.items() if kind not in kinds]
+        passed[ProblemKind.CONTROL_LOG] = "takes part"
+    checks = [
+        HealthLine(_UNREADY[kind], "passed", detail) for kind, detail in passed.items() if kind not in kinds
+    ]
     checks += (_check_of(problem, report.name) for problem in problems)
     for row in report.rows.bridges:
         name = f"bridge {row.direction} {row.route}"
         if row.state == "closed" or bridge_problem(report.name, name, row.state, row.stalled_s):
             continue
-        if Kind.PROGRESS in kinds:
-            checks.append(Check(name, "failed", "nothing can move"))
+        if ProblemKind.PROGRESS in kinds:
+            checks.append(HealthLine(name, "failed", "nothing can move"))
         elif row.state == "starting":
             # The route has no producer yet. This node is ready for one.
-            checks.append(Check(name, "passed", "waits for a producer"))
+            checks.append(HealthLine(name, "passed", "waits for a producer"))
         else:
-            checks.append(Check(name, "passed", f"{row.events} events moved"))
+            checks.append(HealthLine(name, "passed", f"{row.events} events moved"))
     return checks
 
 
-def _check_of(problem: Problem, node: str) -> Check:
+def _check_of(problem: Problem, node: str) -> HealthLine:
     if problem.kind not in _UNREADY:
-        return Check("problem" if problem.severity == "error" else "warning", problem.severity, problem.line)
+        return HealthLine(
+            "problem" if problem.severity == "error" else "warning", problem.severity, problem.line
+        )
     name = problem.subject or _UNREADY[problem.kind]
-    return Check(name, "failed", problem.line.removeprefix(f"{node}: ").removeprefix(f"{name}: "))
+    return HealthLine(name, "failed", problem.line.removeprefix(f"{node}: ").removeprefix(f"{name}: "))
 
 
-def page_of(title: str, checks: Sequence[Check], *, verbose: bool) -> tuple[bool, str]:
+def page_of(title: str, checks: Sequence[HealthLine], *, verbose: bool) -> tuple[bool, str]:
     """Return whether no check has failed, and the text of the page. Warnings and passed checks are listed only if `verbose`."""
     ok = all(check.result != "failed" for check in checks)
     shown = [check for check in checks if verbose or check.result in ("failed", "error")]

@@ -16,7 +16,7 @@ from typing import Final
 
 from meshfold.core import Graph, SpanRecord, Tracing
 from meshfold.mesh.telemetry.broker_hops import BrokerHops
-from meshfold.mesh.telemetry.otlp import Exporter, SpanFactory, otlp_exporter
+from meshfold.mesh.telemetry.otlp import OtlpExporter, SpanFactory, otlp_exporter
 from meshfold.mesh.telemetry.settings import TelemetrySettings
 from meshfold.mesh.telemetry.span_buffer import SpanBuffer
 from meshfold.mesh.telemetry.spans import SpanAttributes
@@ -42,7 +42,7 @@ class Recorder:
         *,
         node: str,
         mesh: str,
-        exporter: Callable[[TelemetrySettings], Exporter] = otlp_exporter,
+        exporter: Callable[[TelemetrySettings], OtlpExporter] = otlp_exporter,
         now_ns: Callable[[], int] = time.time_ns,
     ) -> None:
         self._graph = graph
@@ -61,7 +61,7 @@ class Recorder:
         self._wake = threading.Event()
         self._closing = False
         self._thread: threading.Thread | None = None
-        self._exporter: Exporter | None = None
+        self._exporter: OtlpExporter | None = None
         self._factory: SpanFactory | None = None
         self._exported = 0
         self._failed = 0
@@ -115,7 +115,7 @@ class Recorder:
             if self._exporter is not None and self._factory is not None:
                 self._export(self._exporter, self._factory, records)
 
-    def _export(self, exporter: Exporter, factory: SpanFactory, records: list[SpanRecord]) -> None:
+    def _export(self, exporter: OtlpExporter, factory: SpanFactory, records: list[SpanRecord]) -> None:
         try:
             arrived = exporter.export(factory.spans(records))
         except Exception:

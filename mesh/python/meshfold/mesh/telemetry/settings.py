@@ -133,7 +133,9 @@ def _sampler(environ: Mapping[str, str]) -> tuple[float, int | None]:
         return 1.0, ROOTS_PER_S
     plain = name.removeprefix("parentbased_")
     if plain not in _SAMPLERS:
-        raise _refused(variable, name, "one of " + ", ".join(f"[parentbased_]{sampler}" for sampler in _SAMPLERS))
+        raise _refused(
+            variable, name, "one of " + ", ".join(f"[parentbased_]{sampler}" for sampler in _SAMPLERS)
+        )
     if plain == "traceidratio":
         return _number(environ, "OTEL_TRACES_SAMPLER_ARG", 1.0, 0, 1), None
     return (1.0 if plain == "always_on" else 0.0), None
@@ -161,5 +163,7 @@ def _resource(text: str) -> dict[str, str]:
             raise _refused("OTEL_RESOURCE_ATTRIBUTES", pair, "key=value pairs joined by commas")
         attributes[key.strip()] = unquote(value.strip())
     if len(attributes) > ATTRIBUTES_MAX:
-        raise _refused("OTEL_RESOURCE_ATTRIBUTES", f"{len(attributes)} attributes", f"at most {ATTRIBUTES_MAX}")
+        raise _refused(
+            "OTEL_RESOURCE_ATTRIBUTES", f"{len(attributes)} attributes", f"at most {ATTRIBUTES_MAX}"
+        )
     return attributes

@@ -21,7 +21,7 @@ from meshfold.mesh.transport.client import HardenedClient, NoTlsOffered
 from meshfold.mesh.transport.login import Login, jwt_expiry_s
 from meshfold.mesh.transport.server_order import is_local, local_first
 
-__all__ = ("Connection", "Interest")
+__all__ = ("Interest", "NatsConnection")
 
 CONNECT_S = 5.0
 RECONNECT_WAIT_S = 0.1
@@ -59,7 +59,7 @@ class _Asked:
     refused: bool = False
 
 
-class Connection:
+class NatsConnection:
     """A NATS client with its callbacks.
 
     :param emit: called with (kind, detail) of an event
@@ -76,8 +76,8 @@ class Connection:
         name: str,
         inbox_prefix: str,
         emit: Callable[[Any, str], None],
-        lost: Callable[[Connection], None],
-        ending: Callable[[Connection], None],
+        lost: Callable[[NatsConnection], None],
+        ending: Callable[[NatsConnection], None],
         failed: OnFailure,
     ) -> None:
         self._urls = urls
@@ -285,7 +285,7 @@ class Connection:
             )
         return answer
 
-    async def reaches(self, other: Connection, timeout_s: float) -> bool:
+    async def reaches(self, other: NatsConnection, timeout_s: float) -> bool:
         """Whether a message of this connection arrives on the other one in time. Both need the same inbox prefix."""
         subject = f"{self._inbox}.{os.urandom(8).hex()}.probe"
         arrived = asyncio.Event()

@@ -24,7 +24,7 @@ from meshfold.core.errors import (
 )
 from meshfold.core.ports import Message, MessageHandler, Subscribed, TransportEvent
 from meshfold.mesh.transport.client import UNSENT_BYTES, UNSENT_BYTES_MAX
-from meshfold.mesh.transport.connection import DRAIN_S, Connection, Interest
+from meshfold.mesh.transport.connection import DRAIN_S, Interest, NatsConnection
 from meshfold.mesh.transport.login import Login, login_faults
 from meshfold.mesh.transport.server_order import is_local
 from meshfold.mesh.transport.subscription import NatsSubscription
@@ -103,7 +103,7 @@ class NatsTransport:
         self._counts: Counter[str] = Counter()
         self._listeners: list[Callable[[TransportEvent], None]] = []
         self._subscriptions: set[NatsSubscription] = set()
-        self._connection: Connection | None = None
+        self._connection: NatsConnection | None = None
         #: held while subscriptions move to another connection, which waits for `_subscribed`
         self._moving = asyncio.Lock()
         self._subscribing = 0
@@ -119,7 +119,7 @@ class NatsTransport:
         self._wanted = asyncio.Event()
         self._scope: Scope | None = None
         #: replaced connections that wait for pending answers
-        self._retiring: set[Connection] = set()
+        self._retiring: set[NatsConnection] = set()
         self._closed = False
         self._lost_at: float | None = None
 
@@ -198,7 +198,7 @@ class NatsTransport:
                 "returning to the local server", RETURN_S, partial(self._return_to, local), at_once=False
             )
 
-    async def _open(self) -> Connection:
+    async def _open(self) -> NatsConnection:
         """Connect with the login, or with the narrow one if the server refuses it."""
         connection = self._new_connection(self._login)
         try:
@@ -211,7 +211,7 @@ class NatsTransport:
             self._counts["narrow_logins"] += 1
         return connection
 
-    async def _narrow_connection(self) -> Connection:
+    async def _narrow_connection(self) -> NatsConnection:
         """Connect with the login that can only ask for a new one.
 
         :raises GrantDenied: if the server refuses it, too, because the node was retired
@@ -233,13 +233,13 @@ class NatsTransport:
         connection.narrow = True
         return connection
 
-    def _new_connection(self, login: Login) -> Connection:
+    def _new_connection(self, login: Login) -> NatsConnection:
         def emit(kind: str, detail: str) -> None:
             # The loss of a connection that was replaced is no outage.
             if made is self._connection or kind not in ("disconnected", "reconnected"):
                 self._emit(kind, detail)
 
-        made = Connection(
+        made = NatsConnection(
             self._urls,
             login,
             name=self._name,
@@ -255,13 +255,13 @@ class NatsTransport:
         if self._scope is not None:
             self._scope.fail(name, error)
 
-    def _on_lost(self, connection: Connection) -> None:
+    def _on_lost(self, connection: NatsConnection) -> None:
         """The server closed the connection for good, as it does when a login expires."""
         if connection is self._connection and not self._closed:
             self._emit("disconnected", "closed by the server")
             self._wanted.set()
 
-    def _on_ending(self, connection: Connection) -> None:
+    def _on_ending(self, connection: NatsConnection) -> None:
         """The server will shut down, and accepts no new connection. So the next one is made to another server."""
         if connection is self._connection:
             self._wanted.set()
@@ -292,11 +292,11 @@ class NatsTransport:
             _log.info("%s returns to the server on its own machine", self._name)
             self._wanted.set()
 
-    async def _is_joined(self, urls: tuple[str, ...], current: Connection) -> bool:
+    async def _is_joined(self, urls: tuple[str, ...], current: NatsConnection) -> bool:
         def ignore(*_: object) -> None:
             """Listeners of the transport are not told about probes."""
 
-        probe = Connection(
+        probe = NatsConnection(
             urls,
             self._login,
             name=self._name,
@@ -344,15 +344,21 @@ class NatsTransport:
             self._scope.spawn("closing the old connection", self._retire(old))
         self._emit("connected", "login renewed")
 
-    async def _move(self, old: Connection | None, fresh: Connection) -> None:
+    async def _move(self, old: NatsConnection | None, fresh: NatsConnection) -> None:
         moving = [subscription for subscription in self._subscriptions if subscription.open]
         try:
-            inners = await all_of(fresh.subscribe(subscription.subject, subscription.moving()) for subscription in moving)
+            inners = await all_of(
+                fresh.subscribe(subscription.subject, subscription.moving()) for subscription in moving
+            )
         except MeshfoldError:
             for subscription in moving:
                 subscription.stayed()
             raise
-        servers = {connection.client.server_info().get("server_id") for connection in (old, fresh) if connection and connection.connected}
+        servers = {
+            connection.client.server_info().get("server_id")
+            for connection in (old, fresh)
+            if connection and connection.connected
+        }
         if len(servers) > 1:
             await asyncio.sleep(SUBSCRIPTION_SPREADS_S)
         self._gate.clear()
@@ -387,16 +393,18 @@ class NatsTransport:
         elif inner is None:
             subscription.open = False
             self._subscriptions.discard(subscription)
-            self._emit("permission", f'the renewed login has lost its subscription to "{subscription.subject}"')
+            self._emit(
+                "permission", f'the renewed login has lost its subscription to "{subscription.subject}"'
+            )
 
-    async def _retire(self, old: Connection) -> None:
+    async def _retire(self, old: NatsConnection) -> None:
         deadline = asyncio.get_running_loop().time() + RETIRE_S
         while old.requests_out and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110 - bounded
             await asyncio.sleep(RECONNECT.first_s)
         await old.close(drain=True)
         self._retiring.discard(old)
 
-    async def _current(self, what: str) -> Connection:
+    async def _current(self, what: str) -> NatsConnection:
         if not self._gate.is_set():
             await self._gate.wait()
         if self._closed or self._connection is None:
@@ -445,7 +453,7 @@ class NatsTransport:
 
     def _checked(
         self, subject: str, data: bytes, reply: str, headers: Mapping[str, str] | None
-    ) -> Connection:
+    ) -> NatsConnection:
         """Return the current connection if the message may be sent on it."""
         connection = self._connection
         if self._closed or connection is None:
@@ -466,7 +474,12 @@ class NatsTransport:
         return connection
 
     def _send(
-        self, connection: Connection, subject: str, data: bytes, reply: str, headers: Mapping[str, str] | None
+        self,
+        connection: NatsConnection,
+        subject: str,
+        data: bytes,
+        reply: str,
+        headers: Mapping[str, str] | None,
     ) -> None:
         if connection.client.send(subject, data, reply, headers):
             self._counts["sent"] += 1

@@ -14,7 +14,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.authorization import grants_about, require_action
 from meshfold.mesh.member.directory import HEARTBEAT_S
-from meshfold.mesh.member.member_list import Entry
+from meshfold.mesh.member.member_list import ListedMember
 from meshfold.mesh.member.route_claims import USES, RouteUse, parse_address
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
@@ -151,9 +151,9 @@ class ContactHandlers:
         if not self._me.is_ours(sender) and not self._trust.book.grants_of(sender.tag):
             require_action(self._trust.book, sender, Action.META_READ, "see who is here")
 
-    def _entries(self) -> dict[str, Entry]:
-        living = {node.tag.hex(): Entry("alive", identity=node.raw) for node in self._living()}
-        return living | {node.tag.hex(): Entry("silent", node.name) for node in self._silent()}
+    def _entries(self) -> dict[str, ListedMember]:
+        living = {node.tag.hex(): ListedMember("alive", identity=node.raw) for node in self._living()}
+        return living | {node.tag.hex(): ListedMember("silent", node.name) for node in self._silent()}
 
     def silent(self) -> list[str]:
         """The names of members that this voter does not hear any more, and that did not close and are not retired.

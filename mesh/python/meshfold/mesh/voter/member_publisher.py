@@ -12,7 +12,7 @@ from typing import Final
 
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.directory import HEARTBEAT_S
-from meshfold.mesh.member.member_list import WAIT_S, Entry, MemberList
+from meshfold.mesh.member.member_list import WAIT_S, ListedMember, MemberList
 from meshfold.security import NodeKeys
 
 __all__ = ("MemberPublisher",)
@@ -28,7 +28,9 @@ class MemberPublisher:
     :param members: returns the living and the silent members by hex tag
     """
 
-    def __init__(self, context: Context, keys: NodeKeys, members: Callable[[], dict[str, Entry]]) -> None:
+    def __init__(
+        self, context: Context, keys: NodeKeys, members: Callable[[], dict[str, ListedMember]]
+    ) -> None:
         self._context = context
         self._keys = keys
         self._loop = asyncio.get_running_loop()

@@ -12,7 +12,7 @@ from meshfold.mesh.member.enrolment.link_grants import carries
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
 from meshfold.mesh.protocol.vouchers import Keys, OpenVoucher, Vouch, Vouched
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.store.catalog import Catalog
+from meshfold.mesh.voter.store.catalog import StoreCatalog
 from meshfold.security import GrantBook, Identity
 from meshfold.security.epochs import unpack_vector
 from meshfold.security.recipient import Recipient
@@ -31,7 +31,7 @@ class SiteHandlers:
         self._book = book
         self._audit = audit
         self._control = control
-        self._catalog = Catalog(control.log)
+        self._catalog = StoreCatalog(control.log)
 
     async def vouch(self, sender: Identity, query: Vouch) -> Vouched:
         """Answer `site_vouch`. See `Vouchers.write`."""

@@ -15,13 +15,13 @@ from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, 
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store import DurableLog, Position
-from meshfold.mesh.work.journal import Journal
+from meshfold.mesh.work.journal import TaskJournal
 from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.records import JournalState, commits_between
 from meshfold.mesh.work.roster import Roster, TaskReport
 from meshfold.mesh.work.task import TaskSpec
-from meshfold.mesh.work.task_graph import Head, TaskGraph
+from meshfold.mesh.work.task_graph import TaskGraph, TaskHead
 from meshfold.mesh.work.term import Term
 from meshfold.security import Keyring
 
@@ -131,7 +131,7 @@ class Candidacy:
         log = self._log
         generation = await log.generation(spec.name.journal)
         async with log.follow([spec.name.journal]) as records:
-            journal = Journal(log, records, spec, lease, self._copy)
+            journal = TaskJournal(log, records, spec, lease, self._copy)
             head = await self._restore(journal)
             graph = TaskGraph(spec, head, journal.state.parts, self._me.clock.physical, self._counters_of)
             again = graph.task.store_lost() if head.generation != generation else []
@@ -155,7 +155,7 @@ class Candidacy:
                 with self._records.recorder.including(graph.graph):
                     await self.term.run(again)
 
-    async def _restore(self, journal: Journal) -> Head:
+    async def _restore(self, journal: TaskJournal) -> TaskHead:
         """Claim the journal, and leave the newest state in it.
 
         :raises StoreDamaged: if the broker has lost commits that another node may still have
@@ -168,7 +168,7 @@ class Candidacy:
             state.number = memory.number
             state.parts = memory.parts
             state.outputs = memory.outputs
-        head = Head.of(self.spec, state.parts, self._me.clock.physical.now()[0])
+        head = TaskHead.of(self.spec, state.parts, self._me.clock.physical.now()[0])
         highest = max(reported, state.unreachable, journal.mark)
         if lost := commits_between(state.number, highest):
             self._give_up_commits(lost)

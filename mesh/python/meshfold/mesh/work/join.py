@@ -9,7 +9,7 @@ from typing import Any
 from meshfold.core import Graph, JoinInput, Route
 from meshfold.core.operators.expressions import Expr
 from meshfold.core.shapes.join_plan import JoinExplanation, JoinPlan
-from meshfold.mesh.work.operators_task import Wiring
+from meshfold.mesh.work.operators_task import OperatorWiring
 from meshfold.mesh.work.shuffle import Key, partitioned_specs
 from meshfold.mesh.work.task import TaskSpec
 from meshfold.mesh.work.work import Work
@@ -60,7 +60,7 @@ class MeshJoinPlan:
 
         :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None: the tuple of both
         """
-        wiring = Wiring.of(self.name, lambda graph: self._local(graph).install(combine, sink), [sink])
+        wiring = OperatorWiring.of(self.name, lambda graph: self._local(graph).install(combine, sink), [sink])
         wiring = replace(wiring, measure=_measure)
         self._work = self._start(
             partitioned_specs(self.name, wiring, self._keys, self._partitions, self._state_bytes)
@@ -74,7 +74,8 @@ class MeshJoinPlan:
         )
         counters = [] if self._work is None else [task.counters for task in self._work.tasks()]
         sizes = {
-            side: [counted.get(side, 0) for counted in counters] for side in ("left", "right")[: len(self._keys)]
+            side: [counted.get(side, 0) for counted in counters]
+            for side in ("left", "right")[: len(self._keys)]
         }
         side = max(sizes, key=lambda side: max(sizes[side], default=0))
         if not (items := sum(sizes[side])):

@@ -13,10 +13,10 @@ from meshfold.consensus import Lease
 from meshfold.core.errors import Fenced, StoreDamaged, TooLarge
 from meshfold.mesh.store import DurableLog, Follower, Origin, Sections, StoredBatch
 from meshfold.mesh.work.local_copy import LocalCopy
-from meshfold.mesh.work.records import JournalState, Output, Record, next_number
+from meshfold.mesh.work.records import JournalRecord, JournalState, OutputBatch, next_number
 from meshfold.mesh.work.task import TaskSpec
 
-__all__ = ("Journal", "journal_bytes")
+__all__ = ("TaskJournal", "journal_bytes")
 
 #: Seconds after which a stored record counts as lost, if the broker has nothing more to deliver.
 READ_S: Final = 5.0
@@ -32,7 +32,7 @@ def journal_bytes(spec: TaskSpec) -> int:
     return 4 * spec.state_bytes + CHANGES_BYTES
 
 
-class Journal:
+class TaskJournal:
     """Writes records, and reads each of them back.
 
     :param follower: reads the journal from its first record
@@ -71,7 +71,7 @@ class Journal:
         async for batch in self._follower.backlog():
             self._apply(batch)
         for _ in range(ATTEMPTS_MAX):
-            if await self._write(Record("claim", self._lease.token.number)):
+            if await self._write(JournalRecord("claim", self._lease.token.number)):
                 return
         raise self._not_kept()
 
@@ -79,7 +79,7 @@ class Journal:
         """Make the next commit a snapshot."""
         self._changes = CHANGES_MAX
 
-    async def commit(self, parts: dict[str, bytes], outputs: list[Output]) -> None:
+    async def commit(self, parts: dict[str, bytes], outputs: list[OutputBatch]) -> None:
         """Store a state with its outputs, in one write. When this returns, every later term finds them. Raises as `claim`.
 
         :raises TooLarge: if they exceed `state_bytes`
@@ -90,10 +90,12 @@ class Journal:
         first = next_number(self.state.number, token)
         for number in range(first, first + ATTEMPTS_MAX):
             if self._changes < CHANGES_MAX and self._changes_bytes < max(size, CHANGES_BYTES):
-                if await self._write(Record("change", token, number, self.state.changes(parts), outputs)):
+                if await self._write(
+                    JournalRecord("change", token, number, self.state.changes(parts), outputs)
+                ):
                     return
                 self.request_snapshot()
-            elif seq := await self._write(Record("snapshot", token, number, dict(parts), outputs)):
+            elif seq := await self._write(JournalRecord("snapshot", token, number, dict(parts), outputs)):
                 self.snapshot_seq = seq
                 self.snapshot_number = number
                 self._changes = 0
@@ -115,7 +117,7 @@ class Journal:
         path = self._route.text
         return StoreDamaged(f"the broker does not return what it stored of {path}", path=path, offset=0)
 
-    async def _write(self, record: Record) -> int:
+    async def _write(self, record: JournalRecord) -> int:
         """Append a record and read up to it. Return its place in the store, or 0 if it is not known to count."""
         self._lease.check()
         data = msgspec.msgpack.encode(record)
@@ -143,7 +145,7 @@ class Journal:
 
     def _apply(self, batch: StoredBatch) -> bool:
         try:
-            counts = self.state.apply(msgspec.msgpack.decode(batch.payload or b"", type=Record))
+            counts = self.state.apply(msgspec.msgpack.decode(batch.payload or b"", type=JournalRecord))
         except msgspec.MsgspecError:
             return False  # Not a record, for any term. If it was a commit, the next one is unreachable.
         if self.state.token > (token := self._lease.token).number:

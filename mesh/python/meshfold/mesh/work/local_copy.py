@@ -15,10 +15,10 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, GrantDenied
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store import DurableLog, Sections
-from meshfold.mesh.store.entry import Envelope, pack, unpack
-from meshfold.mesh.store.local_store import LocalStore, Totals
+from meshfold.mesh.store.entry import EntryHeader, pack, unpack
+from meshfold.mesh.store.local_store import LocalStore, OutboxTotals
 from meshfold.mesh.store.row_log import Row
-from meshfold.mesh.work.records import JournalState, Record
+from meshfold.mesh.work.records import JournalRecord, JournalState
 
 __all__ = ("LocalCopy",)
 
@@ -67,37 +67,39 @@ class LocalCopy:
             return JournalState()
         return state
 
-    async def _open(self, row: Row) -> Record:
+    async def _open(self, row: Row) -> JournalRecord:
         route = self._journal
         writer = self._me.identity
         parts = [await self._log.open(route, route.addr, frame, writer) for frame in unpack(row.frames)]
-        return msgspec.msgpack.decode(b"".join(part.payload or b"" for part in parts if part), type=Record)
+        return msgspec.msgpack.decode(
+            b"".join(part.payload or b"" for part in parts if part), type=JournalRecord
+        )
 
-    async def add(self, record: Record, state: JournalState) -> None:
+    async def add(self, record: JournalRecord, state: JournalState) -> None:
         """Write a commit that counts, and has led to this state. An error of the disk is shown as a problem of the node."""
         loop = self._scope.loop
         if (self._writing is not None and not self._writing.done()) or loop.time() < self._retry_at:
             return
         if record.number != self._last + 1:
-            record = Record("snapshot", record.token, record.number, dict(state.parts), record.outputs)
+            record = JournalRecord("snapshot", record.token, record.number, dict(state.parts), record.outputs)
         self._writing = self._scope.spawn(f"writing the {self._key}", self._try_write(record))
         await asyncio.wait([self._writing], timeout=DISK_S)
 
-    async def _try_write(self, record: Record) -> None:
+    async def _try_write(self, record: JournalRecord) -> None:
         problem = f"only the broker has the state in {self._journal.text}"
         if await self._scope.attempt(self._key, partial(self._write, record), problem=problem):
             self._retry_at = self._scope.loop.time() + RETRY_S
 
-    async def _write(self, record: Record) -> None:
+    async def _write(self, record: JournalRecord) -> None:
         route = self._journal
         data = msgspec.msgpack.encode(record)
         stamp = await self._log.wait_for_stamp(route)
         parts = (Sections(1, 1, b"", data[at : at + PART_BYTES]) for at in range(0, len(data), PART_BYTES))
-        frames = pack(frame for part in parts for frame in self._log.seal(route, part, stamp, Envelope()))
+        frames = pack(frame for part in parts for frame in self._log.seal(route, part, stamp, EntryHeader()))
         await self._store.write([Row(self._key, record.number, 0, 0, frames)], {})
         self._last = record.number
         if record.kind == "snapshot":
-            await self._store.evict(self._key, Totals(record.number - 1), before_ms=1)
+            await self._store.evict(self._key, OutboxTotals(record.number - 1), before_ms=1)
 
     async def stop(self) -> None:
         """Stop writing, at the end of a term."""

@@ -18,7 +18,7 @@ from meshfold.core.operators.operator import folds_of, restore_operator
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.task import Task, TaskContext, TaskSpec
 
-__all__ = ("Build", "OperatorsTask", "Wiring", "singleton_spec")
+__all__ = ("Build", "OperatorWiring", "OperatorsTask", "singleton_spec")
 
 _log = logging.getLogger("meshfold.mesh")
 
@@ -29,7 +29,7 @@ _LATEST: Final = "latest "
 
 
 @dataclass(frozen=True, slots=True)
-class Wiring:
+class OperatorWiring:
     """A function that installs operators, and the routes that they use."""
 
     build: Build
@@ -40,7 +40,7 @@ class Wiring:
     measure: Callable[[Graph], Mapping[str, int]] | None = None
 
     @classmethod
-    def of(cls, name: str, build: Build, outputs: Iterable[Route[Any]] | None) -> Wiring:
+    def of(cls, name: str, build: Build, outputs: Iterable[Route[Any]] | None) -> OperatorWiring:
         """Call the function on an empty graph, to see what it installs.
 
         :raises WiringError: if it reads no route, or installs something whose state cannot be saved
@@ -77,7 +77,7 @@ def _refuse_queues(name: str, graph: Graph) -> None:
             )
 
 
-def singleton_spec(name: str, wiring: Wiring, state_bytes: int) -> TaskSpec:
+def singleton_spec(name: str, wiring: OperatorWiring, state_bytes: int) -> TaskSpec:
     """Return the only task of a singleton."""
     return TaskSpec(
         TaskName(name, "main"),
@@ -93,7 +93,7 @@ def singleton_spec(name: str, wiring: Wiring, state_bytes: int) -> TaskSpec:
 class OperatorsTask(Task):
     """Its state is that of each operator, by name, and the latest event of each route."""
 
-    def __init__(self, context: TaskContext, wiring: Wiring) -> None:
+    def __init__(self, context: TaskContext, wiring: OperatorWiring) -> None:
         self._graph = context.graph
         self._counters = context.counters
         self._wiring = wiring

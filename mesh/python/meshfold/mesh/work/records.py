@@ -7,7 +7,7 @@ from typing import Final, Literal
 
 import msgspec
 
-__all__ = ("JournalState", "Output", "Record", "commits_between", "next_number")
+__all__ = ("JournalRecord", "JournalState", "OutputBatch", "commits_between", "next_number")
 
 #: The numbers of a term begin at its token times this. So they are above those of earlier terms, even of lost ones.
 #: A term may have more commits: tokens are indexes of the control log, which gets an entry for each snapshot, and snapshots are
@@ -25,7 +25,7 @@ def commits_between(after: int, last: int) -> int:
     return max(0, min(last - after, (last - 1) % TERM_COMMITS + 1))
 
 
-class Output(msgspec.Struct, array_like=True, frozen=True):
+class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
     """A batch of events for a route."""
 
     address: str
@@ -35,7 +35,7 @@ class Output(msgspec.Struct, array_like=True, frozen=True):
     payload: bytes
 
 
-class Record(msgspec.Struct, array_like=True, frozen=True):
+class JournalRecord(msgspec.Struct, array_like=True, frozen=True):
     """A claim, or a commit: a `snapshot` with all parts of the state, or a `change` of the commit before it."""
 
     kind: Literal["claim", "snapshot", "change"]
@@ -43,7 +43,7 @@ class Record(msgspec.Struct, array_like=True, frozen=True):
     number: int = 0
     #: None removes a part
     parts: dict[str, bytes | None] = {}
-    outputs: list[Output] = []
+    outputs: list[OutputBatch] = []
 
 
 @dataclass(slots=True)
@@ -54,11 +54,11 @@ class JournalState:
     token: int = 0
     number: int = 0
     parts: dict[str, bytes] = field(default_factory=dict[str, bytes])
-    outputs: list[Output] = field(default_factory=list[Output])
+    outputs: list[OutputBatch] = field(default_factory=list[OutputBatch])
     #: the highest number of a commit that could not be applied, because one before it is missing
     unreachable: int = 0
 
-    def apply(self, record: Record) -> bool:
+    def apply(self, record: JournalRecord) -> bool:
         """Take the next record of the journal. Return whether it counts."""
         if record.token < self.token:
             return False

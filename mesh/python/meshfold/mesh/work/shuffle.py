@@ -21,8 +21,8 @@ from meshfold.core import Event, Route
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Expr
 from meshfold.mesh.member.work_names import TaskName
-from meshfold.mesh.work.operators_task import OperatorsTask, Wiring
-from meshfold.mesh.work.records import Output
+from meshfold.mesh.work.operators_task import OperatorsTask, OperatorWiring
+from meshfold.mesh.work.records import OutputBatch
 from meshfold.mesh.work.task import FRAME_BYTES, STATE_BYTES_MAX, Task, TaskContext, TaskSpec
 
 __all__ = ("Key", "partitioned_specs")
@@ -41,7 +41,7 @@ _HEAD: Final = struct.Struct(">Q8s")
 
 
 def partitioned_specs(
-    name: str, wiring: Wiring, keys: Mapping[Route[Any], Key], partitions: int, state_bytes: int
+    name: str, wiring: OperatorWiring, keys: Mapping[Route[Any], Key], partitions: int, state_bytes: int
 ) -> list[TaskSpec]:
     """Return the shuffle and the partitions of a work.
 
@@ -80,7 +80,7 @@ class _Sent(NamedTuple):
     incarnation: bytes
     #: the partition has read the output when it reports this offset
     offset: int
-    output: Output
+    output: OutputBatch
 
 
 class _Shuffle(Task):
@@ -117,7 +117,7 @@ class _Shuffle(Task):
         behind = max(sent - done for sent, done in zip(self._sent, self._done, strict=True))
         return behind < WINDOW_BYTES and self._uncommitted < COMMIT_BYTES
 
-    def committed(self, outputs: list[Output]) -> None:
+    def committed(self, outputs: list[OutputBatch]) -> None:
         for inbox, unread, offset in zip(self._inboxes, self._unread, self._saved, strict=True):
             unread.extend(
                 _Sent(self._context.graph.incarnation, offset, output)
@@ -125,7 +125,7 @@ class _Shuffle(Task):
                 if output.address == inbox.address
             )
 
-    def store_lost(self) -> list[Output]:
+    def store_lost(self) -> list[OutputBatch]:
         self.has_room()
         for number, unread in enumerate(self._unread):
             if not unread or unread[-1].offset != self._sent[number]:
@@ -175,7 +175,7 @@ def _key_of(event: Event[Any], by: Callable[[Any], object]) -> str | None:
 
 
 class _Partition(OperatorsTask):
-    def __init__(self, context: TaskContext, wiring: Wiring) -> None:
+    def __init__(self, context: TaskContext, wiring: OperatorWiring) -> None:
         super().__init__(context, wiring)
         self._inputs = {route.tag: route for route in wiring.inputs}
 

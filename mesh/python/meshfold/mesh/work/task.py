@@ -11,7 +11,7 @@ from typing import Any, Final
 from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import WiringError
 from meshfold.mesh.member.work_names import TaskName
-from meshfold.mesh.work.records import Output
+from meshfold.mesh.work.records import OutputBatch
 
 __all__ = ("FRAME_BYTES", "STATE_BYTES_MAX", "Task", "TaskContext", "TaskSpec", "incomplete_input")
 
@@ -46,11 +46,11 @@ class Task(ABC):
         """Return figures of the present, for the metrics."""
         return {}
 
-    def committed(self, outputs: list[Output]) -> None:
+    def committed(self, outputs: list[OutputBatch]) -> None:
         """Note that the last `save` was committed with these outputs."""
         return
 
-    def store_lost(self) -> list[Output]:
+    def store_lost(self) -> list[OutputBatch]:
         """Note that the broker has lost data. Return the outputs that have no outbox, and must be stored again."""
         return []
 

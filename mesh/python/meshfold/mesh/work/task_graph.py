@@ -16,10 +16,10 @@ from meshfold.core.errors import StoreDamaged, TooLarge, WiringError
 from meshfold.core.links.tap import Tap
 from meshfold.core.ports import Clock
 from meshfold.mesh.store import Origin
-from meshfold.mesh.work.records import Output
+from meshfold.mesh.work.records import OutputBatch
 from meshfold.mesh.work.task import TaskContext, TaskSpec
 
-__all__ = ("Head", "TaskGraph")
+__all__ = ("TaskGraph", "TaskHead")
 
 #: Events that a task may publish on one route between two commits.
 OUTPUT_EVENTS_MAX: Final = 1 << 20
@@ -28,7 +28,7 @@ BATCH_BYTES_MAX: Final = 512 * 1024
 _HEAD: Final = "head"
 
 
-class Head(msgspec.Struct, array_like=True):
+class TaskHead(msgspec.Struct, array_like=True):
     """The part of the state that every task has."""
 
     shape: str
@@ -43,7 +43,7 @@ class Head(msgspec.Struct, array_like=True):
     generation: str = ""
 
     @classmethod
-    def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> Head:
+    def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHead:
         """Return the head of a saved state, or that of a new task.
 
         :raises WiringError: if the state is that of another kind of work
@@ -89,7 +89,7 @@ class TaskGraph:
     def __init__(
         self,
         spec: TaskSpec,
-        head: Head,
+        head: TaskHead,
         saved: Mapping[str, bytes],
         clock: Clock,
         counters_of: Callable[[str], Mapping[str, int]],
@@ -140,7 +140,7 @@ class TaskGraph:
         due = [at for at in (self.graph.advance(), self.task.advance()) if at is not None]
         return (min(due) - now_ns) / 1e9 if due else None
 
-    def capture(self, position: bytes, token: Token) -> tuple[dict[str, bytes], list[Output]]:
+    def capture(self, position: bytes, token: Token) -> tuple[dict[str, bytes], list[OutputBatch]]:
         """Return the state, and take the outputs that belong to it.
 
         :raises TooLarge: if there were too many outputs
@@ -155,16 +155,16 @@ class TaskGraph:
         head.numbers = {route.address: published(self.graph, route) for route in known_routes(self.graph)}
         return parts | {_HEAD: msgspec.msgpack.encode(head)}, outputs
 
-    def _drain(self, route: Route[Any], tap: Tap, token: Token) -> list[Output]:
+    def _drain(self, route: Route[Any], tap: Tap, token: Token) -> list[OutputBatch]:
         if tap.counters().dropped:
             raise TooLarge(
                 f"{self._spec.name.work} published more than {OUTPUT_EVENTS_MAX} events on {route.text} at once",
                 fix="emit fewer events for each input",
                 item=route.text,
             )
-        outputs: list[Output] = []
+        outputs: list[OutputBatch] = []
         while (batch := tap.drain(BATCH_EVENTS_MAX, BATCH_BYTES_MAX)) is not None:
             meta = guard_batch(batch.meta, f"fence {token}")
-            outputs.append(Output(route.address, batch.first_seq, batch.count, meta, batch.payload))
+            outputs.append(OutputBatch(route.address, batch.first_seq, batch.count, meta, batch.payload))
             self.counters["published"] += batch.count
         return outputs

@@ -15,10 +15,10 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.store import DurableLog, Follower
-from meshfold.mesh.store.entry import Envelope
-from meshfold.mesh.work.journal import Journal
+from meshfold.mesh.store.entry import EntryHeader
+from meshfold.mesh.work.journal import TaskJournal
 from meshfold.mesh.work.outputs import Outputs
-from meshfold.mesh.work.records import Output
+from meshfold.mesh.work.records import OutputBatch
 from meshfold.mesh.work.task import FRAME_BYTES, Task, TaskSpec
 from meshfold.mesh.work.task_graph import TaskGraph
 from meshfold.mesh.work.task_inputs import TaskInputs
@@ -51,7 +51,7 @@ class Term:
         log: DurableLog,
         spec: TaskSpec,
         lease: Lease,
-        journal: Journal,
+        journal: TaskJournal,
         graph: TaskGraph,
         inputs: Follower,
         outputs: Outputs,
@@ -89,7 +89,7 @@ class Term:
         """The task, with its state."""
         return self._graph.task
 
-    async def run(self, again: list[Output]) -> None:
+    async def run(self, again: list[OutputBatch]) -> None:
         """Run until the broker has lost data, so that the journal has to be claimed again.
 
         :param again: outputs of earlier commits that the broker may have lost
@@ -206,7 +206,7 @@ class Term:
         self._trimmer.committed(read_seq, read_bytes)
         await asyncio.sleep(0 if catching_up else began + self.spec.commit_s - self._loop.time())
 
-    async def _publish(self, outputs: list[Output]) -> None:
+    async def _publish(self, outputs: list[OutputBatch]) -> None:
         routes = {route.address: route for route in self.spec.outputs}
         for output in outputs:
             if output.address not in routes:
@@ -216,7 +216,7 @@ class Term:
             token = self.lease.token.number
             self.lease.check()
             if (writer := self._outputs.writers.get(output.address)) is not None:
-                await writer.append(output, Envelope(token, origin))
+                await writer.append(output, EntryHeader(token, origin))
                 continue
             try:
                 await self._log.append(routes[output.address], output, origin=origin, token=token)

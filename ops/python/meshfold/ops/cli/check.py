@@ -1,13 +1,13 @@
-"""`Check`: a line of `meshfold doctor`."""
+"""`CheckResult`: a line of `meshfold doctor`."""
 
 from __future__ import annotations
 
 from meshfold.mesh.protocol.call import Record
 
-__all__ = ("Check", "check")
+__all__ = ("CheckResult", "check")
 
 
-class Check(Record, frozen=True):
+class CheckResult(Record, frozen=True):
     """The result of one check. One that warns is also `ok`."""
 
     name: str
@@ -23,6 +23,6 @@ class Check(Record, frozen=True):
         return f"{verdict} {self.name}: {self.detail}" + (f" - {self.fix}" if self.fix else "")
 
 
-def check(name: str, ok: bool, detail: str, fix: str = "", *, warn: bool = False) -> Check:
+def check(name: str, ok: bool, detail: str, fix: str = "", *, warn: bool = False) -> CheckResult:
     """Return a check. `fix` is only included if it fails or warns."""
-    return Check(name, ok, warn and ok, detail, fix if warn or not ok else "")
+    return CheckResult(name, ok, warn and ok, detail, fix if warn or not ok else "")

@@ -15,7 +15,7 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.protocol.findings import DISK_BYTES_MIN
 from meshfold.mesh.telemetry import TelemetrySettings, require_exporter
 from meshfold.mesh.transport.broker import find_server, server_version
-from meshfold.ops.cli.check import Check, check
+from meshfold.ops.cli.check import CheckResult, check
 from meshfold.ops.cli.mesh_checks import (
     clock_check,
     fence_check,
@@ -36,14 +36,14 @@ __all__ = ("exporter_check", "run_checks")
 EXPORTER_S = 2.0
 
 
-def run_checks(call: Invocation, monitor: str | None = None) -> list[Check]:
+def run_checks(call: Invocation, monitor: str | None = None) -> list[CheckResult]:
     """Run all checks.
 
     :param monitor: monitoring address of the server, or None to skip its check
     :raises ConfigError: if no nats-server answers there
     """
     facts = server_info(monitor) if monitor is not None else None
-    checks: list[Check] = []
+    checks: list[CheckResult] = []
     try:
         checks.append(check("server", True, f"nats-server {server_version()} at {find_server()}"))
     except MeshfoldError as error:
@@ -76,7 +76,7 @@ def run_checks(call: Invocation, monitor: str | None = None) -> list[Check]:
     return checks
 
 
-def _port_check() -> Check:
+def _port_check() -> CheckResult:
     """Check that a port on loopback can be bound. `meshfold up` and the health pages need one."""
     try:
         with socket.socket() as probe:
@@ -86,7 +86,7 @@ def _port_check() -> Check:
     return check("ports", True, "127.0.0.1 gives out ports")
 
 
-def exporter_check(environ: Mapping[str, str]) -> Check:
+def exporter_check(environ: Mapping[str, str]) -> CheckResult:
     """Check the `OTEL_*` variables and that the receiver of traces accepts connections."""
     name = "exporter"
     try:

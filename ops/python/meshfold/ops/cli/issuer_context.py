@@ -16,7 +16,11 @@ def issuing_context(which: str | None) -> Context:
     chosen = Context.load(which)
     if chosen.authority_dir is not None:
         return chosen
-    holders = [running for running in Context.running() if running.authority_dir and running.cluster == chosen.cluster]
+    holders = [
+        running
+        for running in Context.running()
+        if running.authority_dir and running.cluster == chosen.cluster
+    ]
     if which is None and holders:
         return holders[0]
     raise ConfigError(

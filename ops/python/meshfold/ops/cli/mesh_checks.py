@@ -19,7 +19,7 @@ from meshfold.mesh.protocol.findings import findings
 from meshfold.mesh.protocol.problem import Problem
 from meshfold.mesh.protocol.report import Report
 from meshfold.mesh.protocol.route_rows import AskRows
-from meshfold.ops.cli.check import Check, check
+from meshfold.ops.cli.check import CheckResult, check
 from meshfold.ops.cli.store_check import StoreState, inspect_store, judge_store
 from meshfold.security import CLOCK_MS_MAX
 
@@ -96,7 +96,7 @@ async def inspect_mesh(node: Node) -> MeshState:
     )
 
 
-def server_check(state: MeshState) -> Check:
+def server_check(state: MeshState) -> CheckResult:
     """Check the NATS server: version, name and maximum message size."""
     said = state.server
     detail = f"nats-server {said.get('version')} {said.get('server_name')}, messages to {state.max_payload_bytes} bytes"
@@ -110,13 +110,13 @@ def server_check(state: MeshState) -> Check:
     )
 
 
-def store_check(state: MeshState) -> Check:
+def store_check(state: MeshState) -> CheckResult:
     """Report which failures durable routes survive. A mesh works without JetStream, so this only warns."""
     detail, fix = judge_store(state.server, state.store)
     return check("store", True, detail, fix, warn=bool(fix))
 
 
-def fence_check(state: MeshState) -> Check:
+def fence_check(state: MeshState) -> CheckResult:
     """Report whether the server enforces permissions. Frames are sealed and signed either way."""
     if state.fenced:
         return check(
@@ -131,7 +131,7 @@ def fence_check(state: MeshState) -> Check:
     )
 
 
-def login_check(state: MeshState) -> Check:
+def login_check(state: MeshState) -> CheckResult:
     """Check that the login at the server is bound to its holder and expires."""
     return check(
         "login",
@@ -143,7 +143,7 @@ def login_check(state: MeshState) -> Check:
     )
 
 
-def clock_check(state: MeshState) -> Check:
+def clock_check(state: MeshState) -> CheckResult:
     """Compare the clock of this machine with those of the voters and the other nodes."""
     if not state.clock_offsets and not state.reports:
         return check("clocks", False, "not compared: no voter answers", "is a voter running?")
@@ -168,12 +168,12 @@ def clock_check(state: MeshState) -> Check:
     return check("clocks", abs(worst) < FAIL_MS, detail, fix, warn=abs(worst) >= WARN_MS)
 
 
-def plaintext_check(state: MeshState) -> Check:
+def plaintext_check(state: MeshState) -> CheckResult:
     """List the routes that are declared as plaintext. They are allowed."""
     return check("plaintext", True, ", ".join(state.plaintext) or "no route")
 
 
-def issuer_check(authority_dir: Path | None, now_ms: int) -> Check | None:
+def issuer_check(authority_dir: Path | None, now_ms: int) -> CheckResult | None:
     """Check the expiry of the issuer's certificate if this machine has the issuer."""
     if authority_dir is None:
         return None

@@ -10,7 +10,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from meshfold.core.errors import ConfigError
-from meshfold.ops.cli.check import Check, check
+from meshfold.ops.cli.check import CheckResult, check
 
 __all__ = ("monitor_check", "server_info")
 
@@ -51,7 +51,7 @@ def server_info(url: str) -> dict[str, Any]:
     return document
 
 
-def monitor_check(facts: Mapping[str, Any]) -> Check:
+def monitor_check(facts: Mapping[str, Any]) -> CheckResult:
     """Check that the server has no unused protocols open, and no feature flag that the client library does not support."""
     problems: list[str] = []
     for door in ("mqtt", "websocket"):

@@ -133,10 +133,10 @@ class _Output:
 
 @contextlib.contextmanager
 def _watching(net: Network, as_json: bool) -> Generator[None]:
-    from meshfold.ops.cli.network_watch import Watch, screen
+    from meshfold.ops.cli.network_watch import NetworkWatch, screen
     from rich.live import Live
 
-    watch = Watch(net.name)
+    watch = NetworkWatch(net.name)
     over = threading.Event()
 
     def show() -> None:

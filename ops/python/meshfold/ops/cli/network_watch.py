@@ -30,7 +30,7 @@ from rich.text import Text
 if TYPE_CHECKING:
     from meshfold.mesh.node import Node
 
-__all__ = ("Watch", "screen", "watch_mesh")
+__all__ = ("NetworkWatch", "screen", "watch_mesh")
 
 _COLUMNS: Final = (
     Column("actor", 0, 16, "left"),
@@ -60,7 +60,7 @@ class _Sample(Record, frozen=True):
     silent: list[str]
 
 
-class Watch:
+class NetworkWatch:
     """Computes the figures of each actor from one sample to the next.
 
     :param network: its name, or empty for all
@@ -161,7 +161,7 @@ def screen(sample: _Sample) -> Screen:
 
 def watch_mesh(call: Invocation, network: str, every_s: float, for_s: float | None) -> None:
     """Run `meshfold network watch`."""
-    watch = Watch(network)
+    watch = NetworkWatch(network)
 
     async def once(node: Node) -> _Sample:
         first = await watch.of_mesh(node)

@@ -6,21 +6,21 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from meshfold.mesh.protocol.leaders import control_of, groups_of
-from meshfold.mesh.protocol.problem import Kind, Problem
+from meshfold.mesh.protocol.problem import Problem, ProblemKind
 from meshfold.mesh.protocol.report import Report
-from meshfold.ops.cli.check import Check, check
+from meshfold.ops.cli.check import CheckResult, check
 
 __all__ = ("problem_checks",)
 
 #: The kinds that have a check of their own. All others are in `members`.
 _CHECKS: Final[dict[str, str]] = {
-    Kind.UNANSWERED: "mesh",
-    Kind.FAILURES: "failures",
-    Kind.TASKS: "tasks",
-    Kind.VOTERS: "voters",
-    Kind.BACKLOG: "backlog",
-    Kind.LOAD: "load",
-    Kind.SPANS: "spans",
+    ProblemKind.UNANSWERED: "mesh",
+    ProblemKind.FAILURES: "failures",
+    ProblemKind.TASKS: "tasks",
+    ProblemKind.VOTERS: "voters",
+    ProblemKind.BACKLOG: "backlog",
+    ProblemKind.LOAD: "load",
+    ProblemKind.SPANS: "spans",
 }
 _MESH_FIX: Final = "check the process, the network and the log of each node that does not answer"
 _VOTERS_FIX: Final = (
@@ -34,7 +34,7 @@ _BACKLOG_FIX: Final = (
 
 def problem_checks(
     problems: Sequence[Problem], reports: Mapping[str, Report], voters: Collection[str]
-) -> list[Check]:
+) -> list[CheckResult]:
     """Return the checks for the problems that were found in some reports."""
     of: dict[str, list[Problem]] = {name: [] for name in ("members", *_CHECKS.values())}
     for problem in problems:
@@ -63,7 +63,7 @@ def problem_checks(
     ]
 
 
-def _warning(name: str, problems: list[Problem], otherwise: str, fix: str = "") -> Check:
+def _warning(name: str, problems: list[Problem], otherwise: str, fix: str = "") -> CheckResult:
     ok = all(problem.severity == "warning" for problem in problems)
     return check(name, ok, _texts(problems) or otherwise, fix or _fixes(problems), warn=bool(problems))
 

@@ -19,8 +19,8 @@ from meshfold.core.model.event import queried_event
 from meshfold.mesh.protocol.call import Record
 from meshfold.mesh.protocol.flow_totals import (
     ACCOUNTING,
-    Backlog,
-    Totals,
+    FlowTotals,
+    OutboxBacklog,
     audit_of,
     behind_text,
     reader_of,
@@ -72,8 +72,8 @@ class _Shown(Record, frozen=True, kw_only=True, omit_defaults=True):
     contract: str | None = None
     keep: Retention | None = None
     stored: _StoredSize | None = None
-    readers: dict[str, Totals]
-    outboxes: list[Backlog]
+    readers: dict[str, FlowTotals]
+    outboxes: list[OutboxBacklog]
     silent: list[str]
 
 

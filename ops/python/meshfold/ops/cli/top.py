@@ -14,7 +14,7 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.protocol.call import Answers, Record
 from meshfold.mesh.protocol.flow_totals import (
     ACCOUNTING,
-    Backlog,
+    OutboxBacklog,
     Reading,
     audit_of,
     behind_text,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from meshfold.mesh.node import Node
     from meshfold.ops.terminal import Screen
 
-__all__ = ("Sample", "Sampler", "screen_of", "top", "unread_routes")
+__all__ = ("TopSample", "TopSampler", "screen_of", "top", "unread_routes")
 
 Sort = Literal["rate", "lag", "dropped", "route"]
 EVERY_S_MIN: Final = 0.2
@@ -47,12 +47,12 @@ class _NodeState(Record, frozen=True):
     spans: dict[str, int]
 
 
-class Sample(Record, frozen=True, kw_only=True):
+class TopSample(Record, frozen=True, kw_only=True):
     """What `meshfold top` shows at one time."""
 
     routes: list[Reading]
     nodes: list[_NodeState]
-    outboxes: list[Backlog]
+    outboxes: list[OutboxBacklog]
     unexplained: int
     problems: list[str]
     warnings: list[str]
@@ -97,7 +97,7 @@ _ORDERS: Final[dict[Sort, Callable[[Reading], tuple[float, ...]]]] = {
 }
 
 
-class Sampler:
+class TopSampler:
     """Samples a mesh. Each sample covers the time since the previous one."""
 
     def __init__(self, node: Node, by: Sort) -> None:
@@ -106,7 +106,7 @@ class Sampler:
         self._rows: Mapping[str, Rows] = {}
         self._at = 0.0
 
-    async def sample(self) -> Sample:
+    async def sample(self) -> TopSample:
         """Ask all nodes."""
         peers = await self._node.inspector.peers(follow=True)
         everyone = await peers.each(lambda peer: peer.report(AskReport(), AskRows((*ACCOUNTING, "bridges"))))
@@ -118,7 +118,7 @@ class Sampler:
         self._rows = rows
         self._at = now
         problems = problems_of(self._node, everyone)
-        return Sample(
+        return TopSample(
             routes=sorted(routes, key=lambda row: (self._order(row), row.route, row.reader or "")),
             nodes=[
                 _NodeState(name, report.connected, report.rejected, report.spans)
@@ -149,8 +149,8 @@ def top(
     for_s = None if for_ is None else parse_duration(for_, "--for")
     if call.as_json or not sys.stdout.isatty():
 
-        async def once(node: Node) -> Sample:
-            sampler = Sampler(node, by)
+        async def once(node: Node) -> TopSample:
+            sampler = TopSampler(node, by)
             await sampler.sample()
             await asyncio.sleep(every_s)
             return await sampler.sample()
@@ -159,10 +159,10 @@ def top(
         call.emit(sample, _lines)
         raise typer.Exit(exit_code(sample.silent))
     with contextlib.suppress(KeyboardInterrupt):
-        call.run(lambda node: _live(Sampler(node, by), every_s, for_s))
+        call.run(lambda node: _live(TopSampler(node, by), every_s, for_s))
 
 
-async def _live(sampler: Sampler, every_s: float, for_s: float | None) -> None:
+async def _live(sampler: TopSampler, every_s: float, for_s: float | None) -> None:
     from rich.live import Live
 
     end = None if for_s is None else time.monotonic() + for_s
@@ -188,7 +188,7 @@ def _cells(row: Reading) -> tuple[str, ...]:
 _COLUMNS: Final = ("route", "reader", "rate/s", "credit", "lag", "dropped", "p99 ms")
 
 
-def _lines(sample: Sample) -> list[str]:
+def _lines(sample: TopSample) -> list[str]:
     rows = [_COLUMNS, *map(_cells, sample.routes)]
     widths = [max(len(row[place]) for row in rows) for place in range(len(_COLUMNS))]
     lines = [
@@ -206,7 +206,7 @@ def _lines(sample: Sample) -> list[str]:
     ]
 
 
-def screen_of(sample: Sample) -> Screen:
+def screen_of(sample: TopSample) -> Screen:
     """Return the live view of a sample."""
     from meshfold.ops.terminal import Column, Screen, problem_notes, reasons
     from rich.text import Text

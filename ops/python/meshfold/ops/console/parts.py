@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any, Final, TypeAlias
 
 from meshfold.mesh.protocol.call import Record
-from meshfold.mesh.protocol.flow_totals import Backlog, Reading, Totals
+from meshfold.mesh.protocol.flow_totals import FlowTotals, OutboxBacklog, Reading
 from meshfold.mesh.protocol.leaders import GroupState
 from meshfold.mesh.protocol.link_report import LaneRow, LinkReport
-from meshfold.mesh.protocol.report import Disk, TaskRow
+from meshfold.mesh.protocol.report import DiskSpace, TaskRow
 from meshfold.mesh.protocol.route_rows import RouteRow
 
 __all__ = (
@@ -47,7 +47,7 @@ class StatusPart(Record, frozen=True, kw_only=True):
 
     host: str
     site: str
-    disk: Disk | None
+    disk: DiskSpace | None
     delay_ms: int
     #: how far its clock is ahead of the console's
     ahead_ms: int
@@ -56,7 +56,7 @@ class StatusPart(Record, frozen=True, kw_only=True):
     at: float
 
 
-class TotalsPart(Totals, frozen=True, kw_only=True):
+class TotalsPart(FlowTotals, frozen=True, kw_only=True):
     """The sums of a node, the number of routes that it shares, and the first routes with a backlog."""
 
     shared: int
@@ -68,7 +68,7 @@ class FlowPart(Record, frozen=True):
     """What a node reads, and what waits in its outboxes."""
 
     routes: list[Reading]
-    outboxes: list[Backlog]
+    outboxes: list[OutboxBacklog]
     at: float
 
 

@@ -20,7 +20,7 @@ from meshfold.mesh.node.inspector import Peer
 from meshfold.mesh.protocol.call import Answers
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING, backlogs_of, readings_of
 from meshfold.mesh.protocol.leaders import groups_of
-from meshfold.mesh.protocol.problem import Kind, lines_of
+from meshfold.mesh.protocol.problem import ProblemKind, lines_of
 from meshfold.mesh.protocol.report import REPORT, AskReport, Report
 from meshfold.mesh.protocol.route_rows import ONLY_MAX, AskRows
 from meshfold.ops.console.parts import (
@@ -202,7 +202,9 @@ class Survey:
 
     async def _totals(self, member: Peer, at: float) -> TotalsPart:
         report = await member.ask(REPORT, AskReport(elections=False))
-        waiting = sorted(problem.subject for problem in report.problems if problem.kind == Kind.BACKLOG)
+        waiting = sorted(
+            problem.subject for problem in report.problems if problem.kind == ProblemKind.BACKLOG
+        )
         totals = TotalsPart(**structs.asdict(report.totals), shared=report.shared, waiting=waiting, at=at)
         before = self.parts.get(f"totals/{member.name}")
         if isinstance(before, TotalsPart):

@@ -7,10 +7,10 @@ from meshfold.mesh.protocol.lineage import Cause
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.protocol.traces import NO_TRACE, Trace
 
-__all__ = ("BrokerView", "ControlLeader", "NoCause", "Process", "Refused", "Summary")
+__all__ = ("BrokerView", "ControlLeader", "NoCause", "ProcessSummary", "Refused", "Summary")
 
 
-class Process(Record, frozen=True):
+class ProcessSummary(Record, frozen=True):
     """The process of a node. The other fields are empty until it has told them."""
 
     pid: int | None
@@ -60,7 +60,7 @@ class Summary(Record, frozen=True, kw_only=True):
     """The state of the mesh. `why` and `trace` are those of one event, and only the last summary has them."""
 
     ready_s: float
-    nodes: list[Process]
+    nodes: list[ProcessSummary]
     routes: list[FlowRow]
     unexplained: int
     refused: list[Refused]

@@ -32,7 +32,7 @@ from meshfold.mesh.telemetry.health_server import HealthServer
 from meshfold.mesh.transport.broker import server_version
 from meshfold.ops.demo.demo_mesh import DemoMesh, Stopped
 from meshfold.ops.demo.node_main import PRESSURE
-from meshfold.ops.demo.summary import BrokerView, ControlLeader, NoCause, Process, Summary
+from meshfold.ops.demo.summary import BrokerView, ControlLeader, NoCause, ProcessSummary, Summary
 from meshfold.ops.lookup.problems import problems_of
 
 __all__ = ("Supervisor", "voters_of")
@@ -219,7 +219,7 @@ class Supervisor:
         tap = self._demo.tap
         return Summary(
             ready_s=self._ready_s,
-            nodes=[Process(child.pid, **child.identity) for child in self._demo.children.values()],
+            nodes=[ProcessSummary(child.pid, **child.identity) for child in self._demo.children.values()],
             routes=audit.routes,
             unexplained=audit.unexplained,
             refused=list(self._demo.refused),

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 __all__ = (
     "LOAD_S",
-    "Catalog",
     "MeshRoute",
     "ReadArguments",
+    "RouteCatalog",
     "catalog_of",
     "describe_route",
     "find_route",
@@ -62,7 +62,7 @@ class MeshRoute(Record, frozen=True, kw_only=True, omit_defaults=True):
         return Route(Address.parse(self.address), Schema.from_descriptor(self.schema), self.secrecy)
 
 
-class Catalog(Record, frozen=True):
+class RouteCatalog(Record, frozen=True):
     """Routes by address, and the nodes that did not answer."""
 
     routes: list[MeshRoute]
@@ -76,7 +76,7 @@ class ReadArguments(TypedDict, total=False):
     since: Literal["last"]
 
 
-async def catalog_of(node: Node, only: Address | None = None) -> Catalog:
+async def catalog_of(node: Node, only: Address | None = None) -> RouteCatalog:
     """Return all routes that the nodes know, or only one.
 
     :raises TransportTimeout: if no node answers
@@ -87,7 +87,7 @@ async def catalog_of(node: Node, only: Address | None = None) -> Catalog:
     rows = [(name, row) for name, row in rows if only is None or row.address == only.text]
     rows.sort(key=lambda named: (named[1].address, named[1].direction == "share", named[1].published))
     groups = groupby(rows, lambda named: named[1].address)
-    return Catalog([_merged(list(group), everyone.answers) for _, group in groups], everyone.silent)
+    return RouteCatalog([_merged(list(group), everyone.answers) for _, group in groups], everyone.silent)
 
 
 def _merged(rows: list[tuple[str, RouteRow]], answers: Mapping[str, Rows]) -> MeshRoute:

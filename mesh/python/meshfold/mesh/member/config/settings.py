@@ -185,7 +185,9 @@ def load_pack_settings(path: Path | None = None) -> PackSettings:
     if chosen is not None and settings.dir is not None:
         settings.dir = _beside(chosen, settings.dir)
     trust = os.environ.get("MESHFOLD_PACKS_TRUST", "").replace(",", " ").split()
-    return PackSettings(trust=trust or settings.trust, dir=os.environ.get("MESHFOLD_PACKS_DIR") or settings.dir)
+    return PackSettings(
+        trust=trust or settings.trust, dir=os.environ.get("MESHFOLD_PACKS_DIR") or settings.dir
+    )
 
 
 def _default_file(environ: Mapping[str, str]) -> Path | None:

@@ -23,7 +23,9 @@ _ALL_EPOCHS: Final = (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),)
 
 def selects(patterns: Iterable[str], address: str) -> bool:
     """Return whether a pattern matches. What came from another site needs a pattern that names that site."""
-    return any(pattern_covers(pattern, address) and is_mirror(pattern) == is_mirror(address) for pattern in patterns)
+    return any(
+        pattern_covers(pattern, address) and is_mirror(pattern) == is_mirror(address) for pattern in patterns
+    )
 
 
 def link_capabilities(

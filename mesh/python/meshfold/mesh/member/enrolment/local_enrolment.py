@@ -52,7 +52,7 @@ LOGIN_S = LOGIN_S_MAX
 VOTERS_MAX = 7
 
 
-class LocalStore:
+class LocalEnrolmentStore:
     """Stores an enrolment beside the authority, which signs its logins. Implements `EnrolmentStore`."""
 
     def __init__(self, authority: AuthorityFolder, folder: Path, keys: NodeKeys) -> None:
@@ -244,7 +244,7 @@ def _enrol(context: Context, name: str, now_ms: int) -> Enrolment:
     if capabilities and not revoked and not holds:
         grant = authority.issuer.issue_grant(identity.node_pub, capabilities, not_after_ms=now_ms + GRANT_MS)
         write_private(own, grant.raw)
-    store = LocalStore(authority, folder, keys)
+    store = LocalEnrolmentStore(authority, folder, keys)
     return Enrolment(keys, identity, read_grants(folder), authority.issuer.trust, context.voters, store)
 
 

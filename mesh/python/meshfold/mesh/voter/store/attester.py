@@ -12,8 +12,8 @@ from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Declared
 from meshfold.mesh.protocol.subjects import Subjects
-from meshfold.mesh.voter.store.catalog import Catalog, Head
-from meshfold.mesh.voter.store.stream import CALL_S, Stream
+from meshfold.mesh.voter.store.catalog import StoreCatalog, StreamHead
+from meshfold.mesh.voter.store.stream import CALL_S, StoreStream
 from meshfold.security import Identity, tag_of
 from meshfold.security.stored import DIGESTS_MAX, Attestation
 
@@ -35,9 +35,9 @@ class Attester:
         me: ThisNode,
         directory: Directory,
         subjects: Subjects,
-        catalog: Catalog,
-        stream: Stream,
-        head: Head,
+        catalog: StoreCatalog,
+        stream: StoreStream,
+        head: StreamHead,
         routes: Container[str],
         declared: Callable[[str, bytes], Declared],
     ) -> None:
@@ -64,7 +64,7 @@ class Attester:
             self._unsigned_count += len(entries)
 
     async def sign_all(self) -> None:
-        """Store an attestation for all entries that wait. Raises as `Stream`; the rest then still waits."""
+        """Store an attestation for all entries that wait. Raises as `StoreStream`; the rest then still waits."""
         for (address, tag), entries in list(self._unsigned.items()):
             while entries:
                 await self._sign(address, tag, entries[:DIGESTS_MAX])

@@ -1,4 +1,4 @@
-"""`Catalog`: the records about durable routes in the control log.
+"""`StoreCatalog`: the records about durable routes in the control log.
 
 | key below `store/` | record |
 |---|---|
@@ -20,18 +20,18 @@ from meshfold.consensus import RaftLog
 from meshfold.mesh.protocol.store import Anchor, Retention, Writer
 from meshfold.mesh.voter.credential_renewal import GRANTS, logged_grant
 from meshfold.mesh.voter.policy_store import POLICY_KEY
-from meshfold.mesh.voter.store.usage import Usage
+from meshfold.mesh.voter.store.usage import RouteUsage
 from meshfold.security import Grant, Identity, PolicyRecord
 from meshfold.security.grant_book import Policy
 
-__all__ = ("Catalog", "Head", "RouteRecord")
+__all__ = ("RouteRecord", "StoreCatalog", "StreamHead")
 
 T = TypeVar("T")
 
 PREFIX: Final = "durable/"
 
 
-class Head(msgspec.Struct, frozen=True):
+class StreamHead(msgspec.Struct, frozen=True):
     """The stream. Everything up to `counted` is in the usages and has its attestation."""
 
     stream: str
@@ -60,7 +60,7 @@ class RouteRecord(msgspec.Struct, frozen=True):
     token: int = 0
 
 
-class Catalog:
+class StoreCatalog:
     """Reads this voter's copy of the records, which may be behind unless it leads. Changes raise as `ControlLog.put`."""
 
     def __init__(self, log: RaftLog) -> None:
@@ -92,9 +92,9 @@ class Catalog:
         status = self._log.status()
         return status.term if status.leader == status.node else None
 
-    def head(self) -> Head | None:
+    def head(self) -> StreamHead | None:
         """The stream; None if the mesh never had one."""
-        return self._get("head", Head)
+        return self._get("head", StreamHead)
 
     def route(self, address: str) -> RouteRecord | None:
         """A route, if it is durable."""
@@ -109,10 +109,10 @@ class Catalog:
         keys = self._log.state.snapshot(f"{PREFIX}route/{prefix}")
         return [key.removeprefix(f"{PREFIX}route/") for key in keys]
 
-    def usage(self, address: str, generation: str) -> Usage:
+    def usage(self, address: str, generation: str) -> RouteUsage:
         """The usage of a route as it was saved last."""
-        usage = self._get(f"usage/{address}", Usage) or Usage(generation)
-        return usage if usage.generation == generation else Usage(generation, mark=usage.mark)
+        usage = self._get(f"usage/{address}", RouteUsage) or RouteUsage(generation)
+        return usage if usage.generation == generation else RouteUsage(generation, mark=usage.mark)
 
     def writer(self, address: str, tag: bytes) -> Writer | None:
         """A writer of a route."""
@@ -153,7 +153,7 @@ class Catalog:
         """Remove that time."""
         await self._log.delete(f"{PREFIX}revoked/{item.hex()}")
 
-    async def put_head(self, head: Head) -> None:
+    async def put_head(self, head: StreamHead) -> None:
         """Save the head."""
         await self._put("head", head)
 
@@ -161,7 +161,7 @@ class Catalog:
         """Save a route."""
         await self._put(f"route/{address}", record)
 
-    async def put_usage(self, address: str, usage: Usage) -> None:
+    async def put_usage(self, address: str, usage: RouteUsage) -> None:
         """Save the usage of a route."""
         await self._put(f"usage/{address}", usage)
 

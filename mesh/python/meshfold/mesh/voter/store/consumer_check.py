@@ -15,8 +15,8 @@ from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.enrolment.link_grants import carries
 from meshfold.mesh.voter.credential_renewal import is_revoked, logged_grants
 from meshfold.mesh.voter.member_registry import PREFIX as MEMBERS
-from meshfold.mesh.voter.store.catalog import Catalog
-from meshfold.mesh.voter.store.stream import Stream
+from meshfold.mesh.voter.store.catalog import StoreCatalog
+from meshfold.mesh.voter.store.stream import StoreStream
 from meshfold.security import Grant, GrantBook, Identity
 from meshfold.security.capability import pattern_covers
 from meshfold.security.identity import SKEW_MS
@@ -31,7 +31,7 @@ class ConsumerCheck:
     """Checks the consumers at the voter that leads: when it begins to lead, after a revocation, on request, and regularly."""
 
     def __init__(
-        self, clock: HybridClock, book: GrantBook, log: RaftLog, catalog: Catalog, stream: Stream
+        self, clock: HybridClock, book: GrantBook, log: RaftLog, catalog: StoreCatalog, stream: StoreStream
     ) -> None:
         self._clock = clock
         self._book = book

@@ -16,8 +16,8 @@ from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import NotLeader
 from meshfold.mesh.member.audit_log import AuditLog
 from meshfold.mesh.member.refusals import Refusals
-from meshfold.mesh.voter.store.catalog import Catalog
-from meshfold.mesh.voter.store.stream import Stream
+from meshfold.mesh.voter.store.catalog import StoreCatalog
+from meshfold.mesh.voter.store.stream import StoreStream
 
 __all__ = ("ForeignMessages", "patterns_of")
 
@@ -73,8 +73,8 @@ class ForeignMessages:
         node_name: str,
         audit: AuditLog,
         refusals: Refusals,
-        catalog: Catalog,
-        stream: Stream,
+        catalog: StoreCatalog,
+        stream: StoreStream,
         name: str,
         term: int,
     ) -> None:
@@ -99,7 +99,7 @@ class ForeignMessages:
         self._waiting[seq] = _tokens(subject)
 
     async def remove(self, routes: Collection[str]) -> None:
-        """Remove the messages that wait. No route may be declared meanwhile. Raises as `Stream` and `Catalog.lead`."""
+        """Remove the messages that wait. No route may be declared meanwhile. Raises as `StoreStream` and `StoreCatalog.lead`."""
         by_length: defaultdict[int, list[_Tokens]] = defaultdict(list)
         for tokens in self._waiting.values():
             if len(tokens) >= PREFIX_TOKENS:

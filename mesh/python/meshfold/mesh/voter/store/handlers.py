@@ -40,14 +40,14 @@ from meshfold.mesh.protocol.store import (
     DURABLE_TRIM,
     AskGeneration,
     AskState,
-    Check,
     Checked,
+    CheckStream,
     ChunkWriter,
     Declare,
     Declared,
     FetchChunk,
-    Follow,
     Following,
+    FollowRoutes,
     Generation,
     ListedRoute,
     ListRoutes,
@@ -66,14 +66,14 @@ from meshfold.mesh.protocol.store import (
     chunk_id,
 )
 from meshfold.mesh.rpc.responder import Handlers
-from meshfold.mesh.voter.store.catalog import Catalog, RouteRecord
+from meshfold.mesh.voter.store.catalog import RouteRecord, StoreCatalog
 from meshfold.mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.scrubber import Scrubber
-from meshfold.mesh.voter.store.stream import Stream
-from meshfold.mesh.voter.store.usage import Usage
+from meshfold.mesh.voter.store.stream import StoreStream
+from meshfold.mesh.voter.store.usage import RouteUsage
 from meshfold.security import Identity
 from meshfold.security.capability import matches, pattern_covers
 from meshfold.security.leadership import check_leadership
@@ -112,8 +112,8 @@ class StoreHandlers:
         self._trust = trust
         self._connection = connection
         self._records = records
-        self._catalog = Catalog(log)
-        self._stream = Stream(me, connection)
+        self._catalog = StoreCatalog(log)
+        self._stream = StoreStream(me, connection)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
         self._keeper = StreamKeeper(
             me, trust, connection, records, self._catalog, self._stream, self._revocations
@@ -155,7 +155,9 @@ class StoreHandlers:
         address = Address.parse(route)
         book = self._trust.book
         held = (capability for grant in book.grants_of(sender.tag) for capability in grant.capabilities)
-        owns = any(capability.actions & Action.OWN and matches(capability.pattern, address) for capability in held)
+        owns = any(
+            capability.actions & Action.OWN and matches(capability.pattern, address) for capability in held
+        )
         if action is Action.META_READ and carries(book.grants_of(sender.tag), address.text):
             action = Action.REPLAY_READ
         book.require(sender.tag, Action.OWN if owns else action, address)
@@ -178,7 +180,11 @@ class StoreHandlers:
 
     def _writer(self, identity: Identity, address: Address) -> Writer:
         grants = sorted(self._trust.book.grants_of(identity.tag), key=lambda grant: -grant.not_after_ms)
-        owning = [grant for grant in grants if any(capability.actions & Action.OWN for capability in grant.capabilities)]
+        owning = [
+            grant
+            for grant in grants
+            if any(capability.actions & Action.OWN for capability in grant.capabilities)
+        ]
         return Writer(identity.raw, grants_about(owning, (address,))[:GRANTS_MAX])
 
     async def _reserve(self, ledger: Ledger, routes: dict[str, RouteRecord]) -> None:
@@ -222,7 +228,7 @@ class StoreHandlers:
             token.number,
         )
 
-    async def follow(self, sender: Identity, query: Follow) -> Following:
+    async def follow(self, sender: Identity, query: FollowRoutes) -> Following:
         """Answer `durable_follow`: create a consumer for a node that owns the routes or may read them."""
         addresses = {self._require(sender, Action.META_READ, route) for route in query.routes}
         head = self._catalog.head()
@@ -245,7 +251,9 @@ class StoreHandlers:
         backlog = await self._stream.consume(
             name, sender.tag, query.inbox, subjects, seq=seq, since_ns=from_ns
         )
-        states = {address.text: state for address in addresses if (state := self._state(address.text)) is not None}
+        states = {
+            address.text: state for address in addresses if (state := self._state(address.text)) is not None
+        }
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
         return Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:])
 
@@ -279,7 +287,7 @@ class StoreHandlers:
         )
         return ChunkWriter(writer.identity)
 
-    def _usage(self, address: str) -> Usage:
+    def _usage(self, address: str) -> RouteUsage:
         if (ledger := self._keeper.current) is not None and address in ledger.routes:
             return ledger.usage(address)
         head = self._catalog.head()
@@ -320,7 +328,7 @@ class StoreHandlers:
         self._require(sender, Action.META_READ, query.route)
         return Generation((await self._keeper.ledger()).head.generation)
 
-    async def check(self, sender: Identity, query: Check) -> Checked:
+    async def check(self, sender: Identity, query: CheckStream) -> Checked:
         """Answer `durable_check`. A link names its last entries, because the ledger misses only what it has counted."""
         lost = list[str]()
         if not sender.name.startswith(LINK_PREFIX):

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from meshfold.core import Address
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store.entry import Label
-from meshfold.mesh.store.entry_reader import Delivery
+from meshfold.mesh.store.entry_reader import StreamMessage
 from meshfold.mesh.voter.store.foreign import ForeignMessages
 from meshfold.security.stored import DIGESTS_MAX
 
@@ -33,7 +33,7 @@ class Place(NamedTuple):
 class HeldEntry(NamedTuple):
     """An entry of a former owner, which waits for its removal."""
 
-    message: Delivery
+    message: StreamMessage
     label: Label
     before: Place
     #: by the clock of the event loop
@@ -51,7 +51,7 @@ class HeldEntries:
         self._now_s = now_s
         self._held: dict[tuple[Address, bytes], deque[HeldEntry]] = {}
 
-    def hold(self, key: tuple[Address, bytes], message: Delivery, label: Label, before: Place) -> None:
+    def hold(self, key: tuple[Address, bytes], message: StreamMessage, label: Label, before: Place) -> None:
         """Keep an entry for `REGRANTED_NS`."""
         held = self._held.setdefault(key, deque())
         if len(held) >= DIGESTS_MAX:

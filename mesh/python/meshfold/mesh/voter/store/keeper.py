@@ -22,10 +22,10 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.store import Anchor, Following
 from meshfold.mesh.store.entry_reader import EntryReader
-from meshfold.mesh.voter.store.catalog import Catalog, Head
+from meshfold.mesh.voter.store.catalog import StoreCatalog, StreamHead
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
-from meshfold.mesh.voter.store.stream import Stream
+from meshfold.mesh.voter.store.stream import StoreStream
 
 __all__ = ("StreamKeeper",)
 
@@ -50,8 +50,8 @@ class StreamKeeper:
         trust: MeshTrust,
         connection: BrokerConnection,
         records: Records,
-        catalog: Catalog,
-        stream: Stream,
+        catalog: StoreCatalog,
+        stream: StoreStream,
         revocations: RevocationTimes,
     ) -> None:
         self._me = me
@@ -111,7 +111,7 @@ class StreamKeeper:
             self._opened.set()
             yield ledger
 
-    def _open(self, head: Head, term: int) -> Ledger:
+    def _open(self, head: StreamHead, term: int) -> Ledger:
         return Ledger(
             self._me,
             self._trust,
@@ -124,11 +124,11 @@ class StreamKeeper:
             term,
         )
 
-    async def _begin(self, name: str | None, last: Head | None) -> Head:
+    async def _begin(self, name: str | None, last: StreamHead | None) -> StreamHead:
         """Begin a generation."""
         reserved = sum(record.retention.size_bytes for record in self._catalog.routes().values())
         name = name or await self._stream.create(reserved)
-        head = Head(name, os.urandom(8).hex())
+        head = StreamHead(name, os.urandom(8).hex())
         if last is not None:
             cleaned_ns = min(max(last.cleaned_ns, last.counted.time_ns), self._me.clock.now_ms() * 10**6)
             head = structs.replace(

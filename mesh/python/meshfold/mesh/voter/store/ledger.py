@@ -21,17 +21,17 @@ from meshfold.mesh.protocol.site_names import is_mirror
 from meshfold.mesh.protocol.store import Declared
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.store.entry import LABEL_HEADER, Label, ticket_for
-from meshfold.mesh.store.entry_reader import Delivery
+from meshfold.mesh.store.entry_reader import StreamMessage
 from meshfold.mesh.voter.store.attester import Attester
-from meshfold.mesh.voter.store.catalog import Catalog, Head
+from meshfold.mesh.voter.store.catalog import StoreCatalog, StreamHead
 from meshfold.mesh.voter.store.foreign import ForeignMessages
 from meshfold.mesh.voter.store.held_entries import HeldEntries, Place
 from meshfold.mesh.voter.store.owners import Owners
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.route_usages import RouteUsages
 from meshfold.mesh.voter.store.store_times import StoreTimes
-from meshfold.mesh.voter.store.stream import Stream
-from meshfold.mesh.voter.store.usage import Usage
+from meshfold.mesh.voter.store.stream import StoreStream
+from meshfold.mesh.voter.store.usage import RouteUsage
 
 __all__ = ("Ledger",)
 
@@ -58,10 +58,10 @@ class Ledger:
         trust: MeshTrust,
         subjects: Subjects,
         records: Records,
-        catalog: Catalog,
-        stream: Stream,
+        catalog: StoreCatalog,
+        stream: StoreStream,
         revocations: RevocationTimes,
-        head: Head,
+        head: StreamHead,
         term: int,
     ) -> None:
         self._clock = me.clock
@@ -93,7 +93,7 @@ class Ledger:
         #: whether the stream has entries that cannot be read
         self.damaged = False
 
-    def usage(self, address: str) -> Usage:
+    def usage(self, address: str) -> RouteUsage:
         """The usage of a route."""
         return self._usages.of(address)
 
@@ -103,15 +103,15 @@ class Ledger:
             self.head.stream, self.head.generation, ticket_for(self.routes[address].secret, writer)
         )
 
-    async def count(self, message: Delivery) -> None:
-        """Count the next message of the stream, of which only the headers are here. Raises as `Stream`, and has not counted it then."""
+    async def count(self, message: StreamMessage) -> None:
+        """Count the next message of the stream, of which only the headers are here. Raises as `StoreStream`, and has not counted it then."""
         self._times.reach(message.seq - 1)
         if not await self._count(message):
             self._foreign.add(message.seq, message.subject)
         self.counted = message.anchor
         self.urgent |= self._foreign.is_due
 
-    async def _count(self, message: Delivery) -> bool:
+    async def _count(self, message: StreamMessage) -> bool:
         """Return False if the message is to be removed at once."""
         *prefix, address = message.subject.split(".", 4)
         label = self._label(message, address)
@@ -139,7 +139,7 @@ class Ledger:
             self._held.hold(key, message, label, self._place())
         return kind == "s"
 
-    def _label(self, message: Delivery, address: str) -> Label | None:
+    def _label(self, message: StreamMessage, address: str) -> Label | None:
         """Return the label of a message, or None if no writer of the route has made one for it."""
         record = self.routes.get(address)
         headers = message.headers
@@ -152,7 +152,9 @@ class Ledger:
             return None
         return Label.check(headers.get(LABEL_HEADER, ""), record.secret, message.subject, int(size))
 
-    def _add(self, address: str, kind: str, message: Delivery, label: Label, more_bytes: int = 0) -> bool:
+    def _add(
+        self, address: str, kind: str, message: StreamMessage, label: Label, more_bytes: int = 0
+    ) -> bool:
         """Add a message to the usage of its route, unless that has it. Return False if it is a copy of an earlier one."""
         usage = self.usage(address)
         if message.seq <= usage.last_seq or message.seq < usage.floor_seq:
@@ -168,7 +170,7 @@ class Ledger:
         self.urgent |= usage.size_bytes > retention.size_bytes * 9 // 8
         return True
 
-    def _accept(self, key: tuple[Address, bytes], kind: str, message: Delivery, label: Label) -> bool:
+    def _accept(self, key: tuple[Address, bytes], kind: str, message: StreamMessage, label: Label) -> bool:
         """Count a message of an owner. An entry gets an attestation, and so do those that were refused just before it."""
         address = key[0].text
         if kind != "s":
@@ -262,7 +264,7 @@ class Ledger:
         return True
 
 
-def _size_of(message: Delivery) -> int:
+def _size_of(message: StreamMessage) -> int:
     """The bytes that a message with a valid label takes in the stream."""
     headers = sum(len(name) + len(value) + 4 for name, value in message.headers.items())
     return MESSAGE_BYTES + len(message.subject) + headers + int(message.headers["Nats-Msg-Size"])

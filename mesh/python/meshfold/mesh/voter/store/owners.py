@@ -12,7 +12,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.store.proofs import learn_writer
-from meshfold.mesh.voter.store.catalog import Catalog
+from meshfold.mesh.voter.store.catalog import StoreCatalog
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.security import Grant, GrantBook, Identity
 from meshfold.security.capability import matches
@@ -32,7 +32,7 @@ class Owners:
         clock: HybridClock,
         directory: Directory,
         book: GrantBook,
-        catalog: Catalog,
+        catalog: StoreCatalog,
         revocations: RevocationTimes,
     ) -> None:
         self._clock = clock

@@ -12,7 +12,7 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import NotLeader
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.voter.policy_rules import ENDED_MS
-from meshfold.mesh.voter.store.catalog import Catalog
+from meshfold.mesh.voter.store.catalog import StoreCatalog
 from meshfold.security import GrantBook
 
 __all__ = ("RevocationTimes",)
@@ -21,7 +21,7 @@ __all__ = ("RevocationTimes",)
 class RevocationTimes:
     """The times at one voter, in ms since 1970. Nothing is saved in a mesh without durable routes."""
 
-    def __init__(self, clock: HybridClock, book: GrantBook, catalog: Catalog) -> None:
+    def __init__(self, clock: HybridClock, book: GrantBook, catalog: StoreCatalog) -> None:
         self._clock = clock
         self._book = book
         self._catalog = catalog

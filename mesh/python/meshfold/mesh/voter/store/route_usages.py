@@ -11,9 +11,9 @@ from typing import Final
 
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.mesh.protocol.subjects import Subjects
-from meshfold.mesh.voter.store.catalog import Catalog, Head, RouteRecord
-from meshfold.mesh.voter.store.stream import Stream
-from meshfold.mesh.voter.store.usage import Usage
+from meshfold.mesh.voter.store.catalog import RouteRecord, StoreCatalog, StreamHead
+from meshfold.mesh.voter.store.stream import StoreStream
+from meshfold.mesh.voter.store.usage import RouteUsage
 
 __all__ = ("RouteUsages",)
 
@@ -30,9 +30,9 @@ class RouteUsages:
     def __init__(
         self,
         subjects: Subjects,
-        catalog: Catalog,
-        stream: Stream,
-        head: Head,
+        catalog: StoreCatalog,
+        stream: StoreStream,
+        head: StreamHead,
         routes: Mapping[str, RouteRecord],
     ) -> None:
         self._subjects = subjects
@@ -40,13 +40,13 @@ class RouteUsages:
         self._stream = stream
         self._head = head
         self._routes = routes
-        self._usages: dict[str, Usage] = {}
+        self._usages: dict[str, RouteUsage] = {}
         #: the routes whose usages have changed since they were saved
         self.unsaved: set[str] = set()
         #: an earlier leader may have ended between saving and purging
         self._unpurged = set(routes)
 
-    def of(self, address: str) -> Usage:
+    def of(self, address: str) -> RouteUsage:
         """The usage of a route."""
         if address not in self._usages:
             self._usages[address] = self._catalog.usage(address, self._head.generation)

@@ -20,7 +20,7 @@ from meshfold.mesh.protocol.store import Anchor, Following
 from meshfold.mesh.store.entry_reader import EntryReader
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
-from meshfold.mesh.voter.store.stream import Stream
+from meshfold.mesh.voter.store.stream import StoreStream
 
 __all__ = ("Scrubber",)
 
@@ -43,7 +43,7 @@ class Scrubber:
         connection: BrokerConnection,
         problems: Problems,
         keeper: StreamKeeper,
-        stream: Stream,
+        stream: StoreStream,
     ) -> None:
         self._me = me
         self._connection = connection

@@ -1,4 +1,4 @@
-"""`Stream`: the calls of JetStream's API. Only voters may make them.
+"""`StoreStream`: the calls of JetStream's API. Only voters may make them.
 
 A cluster that has lost a server is degraded: its API may have no leader while the stream has one, and for minutes it assigns new consumers
 to the dead server. Consumers are then created as `direct` ones, for which the leader of the stream is enough.
@@ -26,7 +26,7 @@ from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
 from meshfold.mesh.store.jetstream import NO_CONSUMER, NO_MESSAGE, JetStream, not_enabled
 
-__all__ = ("StoredMessage", "Stream", "StreamInfo")
+__all__ = ("StoreStream", "StoredMessage", "StreamInfo")
 
 T = TypeVar("T")
 
@@ -162,7 +162,7 @@ class _Answer(msgspec.Struct):
     config: _Filter = msgspec.field(default_factory=_Filter)
 
 
-class Stream:
+class StoreStream:
     """The one stream of a mesh. All calls raise as `JetStream.request`.
 
     A new stream has a new name, and writers name the stream that they expect. So none of them continues in an empty one unawares.

@@ -1,4 +1,4 @@
-"""`Usage`: what a route has in the stream, and which part of it is beyond its retention.
+"""`RouteUsage`: what a route has in the stream, and which part of it is beyond its retention.
 
 Messages are counted in spans, each about a 32nd of a limit. Whole spans are removed, so the record stays small.
 """
@@ -11,7 +11,7 @@ import msgspec
 
 from meshfold.mesh.protocol.store import Anchor, Retention
 
-__all__ = ("Usage",)
+__all__ = ("RouteUsage",)
 
 #: Spans into which each limit is divided.
 PARTS: Final = 32
@@ -30,7 +30,7 @@ class _Span(msgspec.Struct, array_like=True):
     closed: bool = False
 
 
-class Usage(msgspec.Struct):
+class RouteUsage(msgspec.Struct):
     """The messages of one route in one generation of the stream."""
 
     generation: str

@@ -9,14 +9,14 @@ import msgspec
 
 from meshfold._native import pack_events, unpack_events
 from meshfold.core import Event, Route
-from meshfold.mesh.protocol.queues import DeadLetter
+from meshfold.mesh.protocol.queues import DeadJob
 
 __all__ = ("DEAD_BYTES_MAX", "DeadLetters")
 
 DEAD_MAX: Final = 10_000
 DEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 _PREFIX: Final = "dead "
-_DECODER: Final = msgspec.msgpack.Decoder(tuple[DeadLetter, bytes])
+_DECODER: Final = msgspec.msgpack.Decoder(tuple[DeadJob, bytes])
 
 
 class DeadLetters:
@@ -31,7 +31,7 @@ class DeadLetters:
     def add(self, job: Event[Any], group: str, reason: str) -> int:
         """Keep a job. Return how many older ones were dropped for it."""
         self._number += 1
-        data = msgspec.msgpack.encode((DeadLetter(job.id, group, reason), pack_events([job])))
+        data = msgspec.msgpack.encode((DeadJob(job.id, group, reason), pack_events([job])))
         self.parts[f"{_PREFIX}{self._number:016}"] = data
         self._size += len(data)
         before = len(self.parts)
@@ -39,11 +39,11 @@ class DeadLetters:
             self._size -= len(self.parts.pop(next(iter(self.parts))))
         return before - len(self.parts)
 
-    def newest(self, count: int) -> tuple[DeadLetter, ...]:
+    def newest(self, count: int) -> tuple[DeadJob, ...]:
         """Return the last letters."""
         return tuple(_DECODER.decode(data)[0] for data in list(self.parts.values())[-count:])
 
-    def remove(self, taken: Callable[[DeadLetter, Event[Any]], bool]) -> int:
+    def remove(self, taken: Callable[[DeadJob, Event[Any]], bool]) -> int:
         """Offer each job to a function, and remove those that it takes. Return their number."""
         before = len(self.parts)
         for name, data in list(self.parts.items()):

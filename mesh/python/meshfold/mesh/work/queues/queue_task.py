@@ -26,8 +26,8 @@ from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.protocol.queues import (
     JOB_BYTES_MAX,
     TASK,
-    DeadLetter,
-    Lease,
+    DeadJob,
+    JobLease,
     Leased,
     LeaseQuery,
     MemberQuery,
@@ -207,7 +207,7 @@ class QueueTask(Task):
             held = [row for row in self._table.held(*key) if row[0] > after]
         while len(jobs := pack_events([row[3] for row in held])) > VALUE_BYTES_MAX:
             del held[len(held) // 2 :]
-        leases = [Lease(ticket, attempt, (end - now) // 1_000_000) for ticket, attempt, end, _ in held]
+        leases = [JobLease(ticket, attempt, (end - now) // 1_000_000) for ticket, attempt, end, _ in held]
         return Leased(incarnation, leases, jobs)
 
     def settle(self, query: SettleQuery) -> list[int]:
@@ -251,7 +251,7 @@ class QueueTask(Task):
             name = self.settings.name
             raise WouldBlock(f"{name} is still full from the last redrive", route=name)
 
-        def taken(letter: DeadLetter, job: Event[Any]) -> bool:
+        def taken(letter: DeadJob, job: Event[Any]) -> bool:
             return (jobs is None or letter.job in jobs) and self._table.redrive(letter.group, job, self._now)
 
         count = self._dead.remove(taken)
