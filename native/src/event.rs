@@ -124,6 +124,10 @@ impl Event {
             .map(|bytes| PyBytes::new(py, bytes))
     }
     #[getter]
+    fn payload_size(&self) -> usize {
+        self.inner.payload.as_ref().map_or(0, |bytes| bytes.len())
+    }
+    #[getter]
     fn producer<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
         PyBytes::new(py, &self.inner.producer)
     }

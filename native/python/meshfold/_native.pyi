@@ -124,6 +124,9 @@ class Event(Generic[_T_co]):
     def payload(self) -> bytes | None:
         """The encoded value. None if only the metadata is available."""
     @property
+    def payload_size(self) -> int:
+        """The length of `payload` in bytes, or 0 without one. Unlike `payload`, it copies nothing."""
+    @property
     def producer(self) -> bytes:
         """The 8 bytes that identify the graph that published the event."""
     @property

@@ -37,7 +37,7 @@ def event_document(event: Event[Any]) -> dict[str, Any]:
 
 def queried_event(event: Event[Any]) -> dict[str, Any]:
     """Return an event as queries show it. The `value` of a large one is None, and `omitted_bytes` has the size of its payload."""
-    size_bytes = len(event.payload or b"")
+    size_bytes = event.payload_size
     if size_bytes > QUERIED_BYTES_MAX:
         return _document(event, None) | {"omitted_bytes": size_bytes}
     return event_document(event)

@@ -63,7 +63,7 @@ class GrantedSight:
             if event.ingest_time < since_ms * 1_000_000:
                 return False
             decision = self._book.decide(self._sender.tag, Action.PAYLOAD_OPEN, address)
-            size_bytes = len(event.payload or b"")
+            size_bytes = event.payload_size
             now_ns = self._me.clock.mono_ns()
             self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
         return True

@@ -25,7 +25,7 @@ def short_event(event: Event[Any] | None) -> str:
     """Return the value of an event as text, or its size if it is large. Empty without an event, or if its payload is not here."""
     if event is None:
         return ""
-    size_bytes = len(event.payload or b"")
+    size_bytes = event.payload_size
     if size_bytes > PAYLOAD_BYTES_MAX:
         return f"({size_bytes} bytes)"
     try:

@@ -100,7 +100,7 @@ class RouteFeed:
 
 def _value(event: Event[Any]) -> Any:
     try:
-        size = len(event.payload or b"")
+        size = event.payload_size
         return event.route.schema.plain(event.value) if size <= VALUE_BYTES_MAX else f"({size} bytes)"
     except MeshfoldError as error:
         return f"({error.what})"
