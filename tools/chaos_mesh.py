@@ -36,7 +36,13 @@ VOTER_APP: Final = "chaos_workloads:note_terms"
 
 # Nodes are forked from a process that has done their imports. Otherwise these take most of the processor time of a run.
 _FORKS: Final = multiprocessing.get_context("forkserver")
-_PRELOADED: Final = ("cli.app", "cli.node_run", "node.node", "node.session", "voter.store")
+_PRELOADED: Final = (
+    "ops.cli.app",
+    "ops.cli.node_run",
+    "mesh.node.node",
+    "mesh.node.session",
+    "mesh.voter.store",
+)
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
@@ -111,7 +117,7 @@ class ChaosMesh:
     ) -> None:
         self.folder = folder
         self._proxied = proxied
-        _FORKS.set_forkserver_preload([f"meshfold.mesh.{name}" for name in _PRELOADED])
+        _FORKS.set_forkserver_preload([f"meshfold.{name}" for name in _PRELOADED])
         lock = RootLock(key=os.urandom(32))
         init_mesh(folder / "v1", lock, mesh="chaos", voters=("v1",), url="nats://127.0.0.1:4222")
         self.voters = ["v1"]

@@ -1,3 +1,3 @@
-"""What every package of `mesh` may use: scopes of tasks, replies, clocks, files and durations."""
+"""What every package of `mesh` may use: replies, clocks, files and durations."""
 
 __all__ = ()
