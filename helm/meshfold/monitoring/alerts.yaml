@@ -17,12 +17,19 @@ groups:
         annotations:
           summary: "{{ $labels.group }} has no leader"
           description: Granted routes continue for the grace period. Grants, keys and elections cannot change. Check that a majority of the voters runs.
+      - alert: MeshfoldProblem
+        expr: meshfold_problems{severity="error"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} reports {{ $value }} problems that somebody has to solve ({{ $labels.kind }})"
+          description: "`meshfold status` says what they are."
       - alert: MeshfoldBridgeFailed
         expr: meshfold_bridge_state{state="failed"} == 1
         labels: {severity: warning}
         annotations:
           summary: "the bridge of {{ $labels.route }} at {{ $labels.node }} has failed"
-          description: The producer uses another schema, or a grant is missing. `/readyz?verbose` and the node's log show the reason.
+          description: The producer uses another schema, or a grant is missing. `meshfold status` and the node's log show the reason.
       - alert: MeshfoldBridgeStalled
         expr: meshfold_route_stalled_seconds > 30
         for: 5m

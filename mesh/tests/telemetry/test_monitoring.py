@@ -96,6 +96,7 @@ FIRES = [
     ("NoLeader", 'meshfold_consensus_is_leader{group="control"}', "1x15 0x9"),
     # The only voter dies.
     ("NoLeader", 'meshfold_consensus_is_leader{group="control"}', "1x15 stale"),
+    ("Problem", 'meshfold_problems{severity="error",kind="app"}', "0x9 1x15"),
     ("BridgeFailed", 'meshfold_bridge_state{state="failed"}', "_x15 1x9"),
     ("BridgeStalled", "meshfold_route_stalled_seconds", "0x9 60+60x15"),
     ("LosesEvents", "meshfold_route_dropped_total", "0x15 1x9"),
