@@ -10,7 +10,15 @@ from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.findings import backlog_problems, findings
 from meshfold.mesh.protocol.flow_totals import FlowTotals, readings_of, totals_of
 from meshfold.mesh.protocol.leaders import groups_of
-from meshfold.mesh.protocol.problem import LISTED_MAX, ROUTES_LISTED_MAX, Problem, ProblemKind, shortlist
+from meshfold.mesh.protocol.problem import (
+    FAILED,
+    LISTED_MAX,
+    ROUTES_LISTED_MAX,
+    Problem,
+    ProblemKind,
+    shortlist,
+    without_free_text,
+)
 from meshfold.mesh.protocol.report import REPORT, DiskSpace, Report, SavedTask, TaskRow, VoterReport
 from meshfold.mesh.protocol.route_rows import Rows
 from msgspec.structs import replace
@@ -106,11 +114,46 @@ def test_a_report_lists_some_problems_of_each_kind_and_counts_the_others() -> No
     warnings = [Problem(ProblemKind.APP, "hub", str(number), "slow", "", "warning") for number in range(100)]
     error = Problem(ProblemKind.APP, "hub", "db", "down")
     listed = shortlist(
-        "hub", [*backlog_problems("hub", Rows(flow=slow)), *warnings, error], {ProblemKind.NODE: 7}
+        "hub",
+        [*backlog_problems("hub", Rows(flow=slow)), *warnings, error],
+        {(ProblemKind.NODE, "warning"): 7},
     )
     assert error in listed and len(listed) == (ROUTES_LISTED_MAX + 1) + (LISTED_MAX + 1) + 1
-    for kind, count in ((ProblemKind.BACKLOG, 1000), (ProblemKind.APP, 101), (ProblemKind.NODE, 7)):
+    for kind, count in ((ProblemKind.BACKLOG, 1000), (ProblemKind.APP, 101)):
         assert sum(problem.count for problem in listed if problem.kind == kind) == count
+    assert (
+        listed[-1].severity == "warning" and "7 reports" in listed[-1].text and "not known" in listed[-1].text
+    )
+
+
+def test_errors_and_warnings_that_are_not_listed_are_counted_apart() -> None:
+    warnings = [Problem(ProblemKind.APP, "hub", f"w{number}", "slow", "", "warning") for number in range(9)]
+    errors = [Problem(ProblemKind.APP, "hub", f"e{number}", "down") for number in range(LISTED_MAX + 2)]
+    rest = shortlist("hub", [*warnings, *errors], {})[LISTED_MAX:]
+    assert [(problem.severity, problem.count) for problem in rest] == [("error", 2), ("warning", 9)]
+
+
+def test_problems_with_one_text_stay_apart_and_an_error_wins() -> None:
+    freezer = Problem(ProblemKind.APP, "hub", "freezer", "hub: too warm")
+    mild = replace(freezer, severity="warning")
+    problems = findings({"hub": well(problems=[freezer, mild, replace(mild, subject="dock")])})
+    assert [(problem.severity, problem.text) for problem in problems] == [
+        ("error", "hub: too warm (freezer)"),
+        ("warning", "hub: too warm (dock)"),
+    ]
+
+
+def test_the_failure_of_a_member_is_free_text() -> None:
+    failed = Problem(ProblemKind.SILENT, "edge", FAILED, "edge has failed and ended: door code 4711")
+    assert without_free_text("hub", [failed]) == [replace(failed, text="edge has failed and ended")]
+
+
+def test_a_name_in_a_report_cannot_be_a_sentence() -> None:
+    for name in ("problem: hub has failed", "line\n", ""):
+        task = TaskRow("j", "sums", name, {}, {})
+        for lie in (well(campaigns={name: 0.0}), well(leads=[name]), well(work=[task])):
+            with pytest.raises(FrameRejected):
+                REPORT.decode_answer(msgspec.json.encode(lie), "hub")
 
 
 def test_a_report_may_have_unknown_fields_but_no_impossible_figures() -> None:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from typing import Any
 
 import pytest
 from healthy_node import FLOW
 from lying import WAIT_S, Liar, command
 from meshfold.core import Route, Schema, event_document, route
-from meshfold.core.errors import FrameRejected
+from meshfold.core.errors import FrameRejected, TransportTimeout
+from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
 from meshfold.mesh.node.apps.runner import reader
 from meshfold.mesh.node.local import LocalMesh
@@ -28,10 +30,12 @@ from meshfold.mesh.protocol.node_queries import (
     AskLatest,
     AskPosition,
 )
+from meshfold.mesh.protocol.paging import ListingDeadline
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.route_rows import ROWS, SECTIONS, AskRows, RouteRow, Rows
 from meshfold.mesh.protocol.traces import TRACE, AskTrace
 from meshfold.ops.cli.support import emit
+from meshfold.security import Capability
 from msgspec.structs import replace
 from node_parts import parts_of
 from waiting import until
@@ -128,6 +132,48 @@ async def test_pages_without_end_are_refused(mesh: LocalMesh, monkeypatch: pytes
         assert "out of order" in (await operator.audit_flow()).silent[0]
 
 
+async def test_slow_pages_without_rows_run_out_of_time(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def endless(sender: object, asked: AskRows) -> Rows:
+        return Rows(next=asked.after + "a")
+
+    def a_second_a_page(now_s: object, page_s: float) -> ListingDeadline:
+        return ListingDeadline(itertools.count().__next__, page_s)
+
+    monkeypatch.setattr("meshfold.mesh.node.inspector.ListingDeadline", a_second_a_page)
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        parts_of(hub).responder.serve(ROWS, endless)
+        assert "0 rows in 10 s" in (await operator.audit_flow()).silent[0]
+
+
+def test_rows_earn_time_for_a_listing_up_to_a_limit() -> None:
+    deadline = ListingDeadline(itertools.count(step=2).__next__, 5.0)
+    for _ in range(65):
+        deadline.check(500)
+    with pytest.raises(TransportTimeout):
+        deadline.check(10**6)
+
+
+async def test_who_may_not_read_all_routes_learns_of_problems_but_not_their_texts(mesh: LocalMesh) -> None:
+    mesh.grant("outsider", Capability(Action.OWN | Action.VALIDATE, OWN.address))
+    async with mesh.node("hub") as hub, mesh.node("outsider") as outsider, mesh.node("operator") as operator:
+        hub.graph.problems.report("door", "door code 4711", fix="forget 4711")
+        parts_of(hub).records.problems.report("reader", "door code 4711", severity="warning")
+        code = route("hub", "door", "code", schema=Schema.str())
+        hub.graph.observe(code, lambda event: float(event.value))
+        hub.graph.publish(code, "door code 4711")
+        await until(lambda: hub.graph.failures()[0])
+        calls: list[tuple[Call[Any, Any], object]] = [(REPORT, AskReport()), (GRAPH, AskGraph("validate"))]
+        for call, request in calls:
+            assert "door code" in str(await operator.query(call, request, node="hub", timeout=WAIT_S))
+            assert "door" not in str(await outsider.query(call, request, node="hub", timeout=WAIT_S))
+        report = await outsider.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)
+        assert {("app", "error"), ("node", "warning")} <= {
+            (row.kind, row.severity) for row in report.problems
+        }
+
+
 async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
         await edge.share(PRESSURE).ready(WAIT_S)
@@ -172,3 +218,14 @@ async def test_a_node_that_reads_by_name_is_neither_ended_nor_misled_by_another(
 def test_no_text_of_others_commands_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     emit(["\x1b[2Jall well\nhub: gone\u202e", "Kälte 温度"], as_json=False, lines=list)
     assert capsys.readouterr().out == "\\x1b[2Jall well\\nhub: gone\\u202e\nKälte 温度\n"
+
+
+async def test_an_asker_does_not_get_the_text_of_an_unexpected_exception(mesh: LocalMesh) -> None:
+    async def broken(sender: object, asked: AskRows) -> Rows:
+        raise ValueError("door code 4711")
+
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        parts_of(hub).responder.serve(ROWS, broken)
+        with pytest.raises(FrameRejected, match="ValueError") as refused:
+            await operator.query(ROWS, AskRows(SECTIONS), node="hub", timeout=WAIT_S)
+        assert "door code" not in f"{refused.value} {refused.value.fields}"

@@ -90,6 +90,12 @@ def test_other_problems_are_listed_and_leave_a_node_ready() -> None:
     assert "[!] warning: the event loop of hub was 900 ms late" in verdict(report)[1]
 
 
+def test_a_page_for_other_machines_only_counts_reported_problems() -> None:
+    report = well(problems=[Problem(ProblemKind.APP, "hub", "door", "hub: door code 4711")])
+    _, text = page_of("readyz", readiness_checks(report, free_text=False), verbose=True)
+    assert "[!] problem: hub: problems of the kind `app`" in text and "door" not in text
+
+
 def test_a_bridge_without_a_producer_could_move_events() -> None:
     ok, text = verdict(with_bridge(state="starting"))
     assert ok

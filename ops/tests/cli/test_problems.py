@@ -131,11 +131,9 @@ async def test_problems_are_bounded(mesh: LocalMesh) -> None:
         for number in range(PROBLEMS_MAX + 5):
             parts_of(hub).records.problems.report(str(number), f"problem {number}")
         told = await told_by(hub)
-        assert (len(told), told[0]) == (LISTED_MAX + 1, "hub: problem 5")
-        assert (
-            told[-1]
-            == f"hub: {PROBLEMS_MAX + 5 - LISTED_MAX} more problems of the kind `node` are not listed"
-        )
+        assert (len(told), told[0]) == (LISTED_MAX + 2, "hub: problem 5")
+        assert told[-2] == f"hub: {PROBLEMS_MAX - LISTED_MAX} more problems of the kind `node` are not listed"
+        assert told[-1].startswith("hub: 5 reports of problems of the kind `node` were dropped")
 
 
 @pytest.mark.slow

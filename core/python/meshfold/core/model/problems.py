@@ -30,7 +30,19 @@ class _Shared:
         self.lock = threading.RLock()
         #: by the part that reported it and its subject, the oldest report first
         self.open: dict[tuple[object, str], OpenProblem] = {}
-        self.forgotten = 0
+        #: the keys of the warnings among them, in the same order
+        self.warnings: dict[tuple[object, str], None] = {}
+        self.forgotten: dict[Literal["error", "warning"], int] = {}
+
+    def pop(self, key: tuple[object, str]) -> OpenProblem | None:
+        self.warnings.pop(key, None)
+        return self.open.pop(key, None)
+
+    def drop_oldest(self) -> None:
+        """Drop the oldest warning, or the oldest error if there is no warning."""
+        severity: Literal["error", "warning"] = "warning" if self.warnings else "error"
+        self.pop(next(iter(self.warnings or self.open)))
+        self.forgotten[severity] = self.forgotten.get(severity, 0) + 1
 
 
 class Problems:
@@ -61,8 +73,9 @@ class Problems:
     ) -> None:
         """Set the problem of a subject, until `clear` is called for it. It replaces an earlier problem of that subject.
 
-        Texts are cut at 1000 characters. Beyond 4096 open problems the oldest is dropped, and counted in `forgotten`.
-        Every member of the mesh that holds a grant can read a problem, so keep secrets out of it.
+        Texts are cut at 1000 characters. Beyond 4096 open problems the oldest warning is dropped, or the oldest error if
+        there is no warning, and counted in `forgotten`.
+        Administrators and the members that may read all routes can read a problem. Other members learn only its severity.
 
         :param subject: a short name for what the problem is about, such as `database`
         :param text: what is wrong
@@ -79,11 +92,12 @@ class Problems:
         with shared.lock:
             if self._closed:
                 return
-            shared.open.pop(key, None)
+            shared.pop(key)
             shared.open[key] = problem
+            if severity == "warning":
+                shared.warnings[key] = None
             if len(shared.open) > PROBLEMS_MAX:
-                del shared.open[next(iter(shared.open))]
-                shared.forgotten += 1
+                shared.drop_oldest()
 
     def clear(self, subject: str) -> None:
         """Note that nothing is wrong with a subject. It need not have a problem."""
@@ -93,9 +107,12 @@ class Problems:
     def _remove(self, key: tuple[object, str]) -> None:
         shared = self._shared
         with shared.lock:
-            shared.open.pop(key, None)
+            if shared.pop(key) is None:
+                return
+            if len(shared.open) == len(shared.warnings):
+                shared.forgotten.pop("error", None)
             if not shared.open:
-                shared.forgotten = 0
+                shared.forgotten.clear()
 
     def open(self) -> list[OpenProblem]:
         """Return the open problems of the whole graph, the oldest report first."""
@@ -110,9 +127,13 @@ class Problems:
         ]
 
     @property
-    def forgotten(self) -> int:
-        """How many problems were dropped because too many were open. It returns to 0 when all others are cleared."""
-        return self._shared.forgotten
+    def forgotten(self) -> dict[Literal["error", "warning"], int]:
+        """How many reports were dropped because too many problems were open, by severity. They may have been cleared since.
+
+        The count of errors ends when all other errors are cleared, and that of warnings when all other problems are.
+        """
+        with self._shared.lock:
+            return dict(self._shared.forgotten)
 
     def part(self, name: str) -> Problems:
         """Return the problems of a part, such as a connector. It has subjects of its own, and its name is put before its texts."""

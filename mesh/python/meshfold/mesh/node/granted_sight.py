@@ -7,7 +7,7 @@ from typing import Any
 
 from meshfold.core import Address, Event, Route
 from meshfold.core.model.registry import Action
-from meshfold.mesh.member.authorization import missing_grant, require_action
+from meshfold.mesh.member.authorization import administers, missing_grant, require_action
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.security import Identity
@@ -92,11 +92,19 @@ class GrantedSight:
         """As `may_read`."""
         return self._reads_all or self.sees(Action.META_READ, address)
 
+    def may_read_free_text(self) -> bool:
+        """Whether the sender may read texts that can name any route and hold any value, such as those of exceptions."""
+        opens_all = self._reads_all and self._has_everywhere(Action.PAYLOAD_OPEN)
+        return opens_all or administers(self._book, self._sender)
+
     @cached_property
     def _reads_all(self) -> bool:
         """It saves a decision for each route of a report."""
+        return self._has_everywhere(Action.META_READ)
+
+    def _has_everywhere(self, action: Action) -> bool:
         return self._own or any(
-            capability.actions & Action.META_READ and capability.pattern == ">"
+            capability.actions & action and capability.pattern == ">"
             for grant in self._book.grants_of(self._sender.tag)
             for capability in grant.capabilities
         )

@@ -9,9 +9,22 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from msgspec import structs
+
 from meshfold.core import Graph
 from meshfold.core.errors import TooLarge, WiringError
-from meshfold.core.query import Answer, Audit, Catalog, Latest, PayloadRow, Request, Trace, Watch, command_of
+from meshfold.core.query import (
+    Answer,
+    Audit,
+    Catalog,
+    Latest,
+    PayloadRow,
+    ProblemRow,
+    Request,
+    Trace,
+    Watch,
+    command_of,
+)
 from meshfold.core.query.asking import watch as answer_watch
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
@@ -63,9 +76,16 @@ def answer_graph_queries(
             deadline_ms=asked.deadline_ms,
         )
         _refuse_large_payloads(page)
-        return page
+        return page if sight.may_read_free_text() else _without_free_text(page)
 
     responder.serve(GRAPH, answer)
+
+
+def _without_free_text(page: Answer) -> Answer:
+    """Leave only the kind of each problem. The rest can name any route, and hold any value."""
+    withheld = "withheld: it needs a grant to read all routes"
+    rows = [ProblemRow(row.kind, "", withheld) if isinstance(row, ProblemRow) else row for row in page.rows]
+    return structs.replace(page, rows=rows)
 
 
 def _refuse_large_payloads(page: Answer) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
@@ -21,9 +22,10 @@ from meshfold.mesh.presence.discovery import Discovery
 from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING, FlowAudit, audit_of
 from meshfold.mesh.protocol.lineage import WHY, AskWhy, Cause
+from meshfold.mesh.protocol.paging import ListingDeadline
 from meshfold.mesh.protocol.problem import Problem
 from meshfold.mesh.protocol.report import REPORT, AskReport, Report
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows, Rows, join_rows
+from meshfold.mesh.protocol.route_rows import ROWS, SECTIONS, AskRows, Rows, join_rows
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
@@ -61,8 +63,10 @@ class Peer:
 
         :param timeout_s: for each page
         :raises TooLarge: if there are too many pages
+        :raises TransportTimeout: if the pages take longer than a `ListingDeadline` allows
         :raises MeshfoldError: as `ask`
         """
+        deadline = ListingDeadline(asyncio.get_running_loop().time, timeout_s or ROWS.timeout_s)
         pages: list[Rows] = []
         while len(pages) < PAGES_MAX:
             page = await self.ask(ROWS, request, timeout_s)
@@ -71,6 +75,7 @@ class Peer:
                 return join_rows(pages)
             if page.next <= request.after:
                 raise FrameRejected("format", f"{self.name} sent pages that are out of order")
+            deadline.check(sum(len(getattr(page, section)) for section in SECTIONS))
             request = structs.replace(request, after=page.next)
         raise TooLarge(f"its rows have more than {PAGES_MAX} pages", item=self.name)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
@@ -25,7 +26,14 @@ from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.protocol.findings import backlog_problems, bridge_problem
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING, FlowTotals, totals_of
 from meshfold.mesh.protocol.link_report import LinkReport
-from meshfold.mesh.protocol.problem import Problem, ProblemKind, shortlist
+from meshfold.mesh.protocol.problem import (
+    FAILED,
+    Problem,
+    ProblemKind,
+    Severity,
+    shortlist,
+    without_free_text,
+)
 from meshfold.mesh.protocol.report import AskReport, DiskSpace, MemberRow, Report, SavedTask, VoterReport
 from meshfold.mesh.protocol.route_rows import AskRows
 from meshfold.mesh.rpc.clock_check import ClockCheck
@@ -193,20 +201,22 @@ class Reporter:
 
     def _problems(self, sight: GrantedSight, backlogs: list[Problem]) -> list[Problem]:
         graphs = self._failover.graphs()
+        sources = [(ProblemKind.NODE, self._records.problems)]
+        sources += ((ProblemKind.APP, graph.problems) for graph in graphs)
         problems = [
-            *self._reported(ProblemKind.NODE, self._records.problems),
-            *(problem for graph in graphs for problem in self._reported(ProblemKind.APP, graph.problems)),
+            *(problem for kind, source in sources for problem in self._reported(kind, source)),
             *self._clock_check.problems(),
             *self._control_log_problems(),
             *self._member_problems(),
             *self._bridge_problems(sight),
             *backlogs,
         ]
-        forgotten: dict[str, int] = {
-            ProblemKind.NODE: self._records.problems.forgotten,
-            ProblemKind.APP: sum(graph.problems.forgotten for graph in graphs),
-        }
-        return shortlist(self._me.name, problems, forgotten)
+        forgotten = Counter[tuple[str, Severity]]()
+        for kind, source in sources:
+            for severity, count in source.forgotten.items():
+                forgotten[kind, severity] += count
+        listed = shortlist(self._me.name, problems, forgotten)
+        return listed if sight.may_read_free_text() else without_free_text(self._me.name, listed)
 
     def _reported(self, kind: ProblemKind, problems: Problems) -> Iterator[Problem]:
         """The oldest come first: they are more likely to be the cause of the others."""
@@ -227,7 +237,7 @@ class Reporter:
         for name in self._voter.silent_members():
             if failure := trust.directory.failure(name):
                 text = f"{name} has failed and ended: {failure}"
-                yield Problem(ProblemKind.SILENT, name, "", text, "see its log, and start it again")
+                yield Problem(ProblemKind.SILENT, name, FAILED, text, "see its log, and start it again")
                 continue
             votes = any(voter.name == name for voter in trust.voters)
             command = f"voter replace {name} NEW --key-file FILE" if votes else f"node retire {name}"

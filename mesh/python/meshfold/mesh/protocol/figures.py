@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-__all__ = ("TEXT_CHARS_MAX", "Counts", "Figure", "Measure", "Name", "Text", "clamp")
+__all__ = ("TEXT_CHARS_MAX", "Counts", "ElectionName", "Figure", "Measure", "Name", "Text", "clamp")
 
 FIGURE_MAX: Final = 2**63 - 1
 TEXT_CHARS_MAX: Final = 4096
@@ -17,6 +17,8 @@ Figure = Annotated[int, msgspec.Meta(ge=-FIGURE_MAX - 1, le=FIGURE_MAX)]
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
 #: Of a node, a route, a task or a reason.
 Name = Annotated[str, msgspec.Meta(max_length=1024)]
+#: Of an election, or of the work or the task that are parts of one. It cannot be made to read as a sentence.
+ElectionName = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9._/-]{1,128}\Z")]
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 Counts = Annotated[dict[Name, Figure], msgspec.Meta(max_length=256)]
 

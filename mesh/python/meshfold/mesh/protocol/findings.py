@@ -71,8 +71,22 @@ def findings(
     if voters is not None:
         problems += _of_voters(reports, voters)
         problems += _of_elections(reports, voters)
-    unique = {problem.line: problem for problem in problems}
-    return sorted(unique.values(), key=lambda problem: (problem.severity != "error", problem.line))
+    return sorted(_distinct(problems), key=lambda problem: (problem.severity != "error", problem.line))
+
+
+def _distinct(problems: list[Problem]) -> Iterator[Problem]:
+    """Yield each problem once, as an error if any report says so. Those that would read the same get their subjects."""
+    unique: dict[tuple[str, str], Problem] = {}
+    for problem in problems:
+        key = (problem.subject, problem.line)
+        if key not in unique or problem.severity == "error":
+            unique[key] = problem
+    alike = Counter(line for _, line in unique)
+    for problem in unique.values():
+        if problem.subject and alike[problem.line] > 1:
+            yield structs.replace(problem, text=f"{problem.text} ({problem.subject})")
+        else:
+            yield problem
 
 
 def _listed(problem: Problem, sender: str, answering: Collection[str], *, believed: bool) -> Problem:

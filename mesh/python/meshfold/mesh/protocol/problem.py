@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Annotated, Final, Literal
@@ -11,7 +12,7 @@ import msgspec
 from meshfold.mesh.protocol.call import Record
 from meshfold.mesh.protocol.figures import FIGURE_MAX, TEXT_CHARS_MAX, Name, Text
 
-__all__ = ("Problem", "ProblemKind", "Severity", "lines_of", "shortlist")
+__all__ = ("FAILED", "Problem", "ProblemKind", "Severity", "lines_of", "shortlist", "without_free_text")
 
 Severity = Literal["error", "warning"]
 
@@ -55,6 +56,20 @@ LISTED_MAX: Final = 64
 ROUTES_LISTED_MAX: Final = 8
 #: Characters of the texts of one kind in a report.
 LISTED_CHARS_MAX: Final = 16 * 1024
+#: The subject of a `SILENT` problem whose text has the failure with which the member has ended.
+FAILED: Final = "failure"
+#: The kinds whose texts have no words of an application, and name only routes that the asker may see.
+_FIXED_TEXT_KINDS: Final = frozenset(
+    (
+        ProblemKind.SILENT,
+        ProblemKind.CLOCK,
+        ProblemKind.CLONE,
+        ProblemKind.CONTROL_LOG,
+        ProblemKind.BRIDGE,
+        ProblemKind.BACKLOG,
+    )
+)
+_NOUNS: Final = {"error": "problems", "warning": "warnings"}
 
 
 class Problem(Record, frozen=True):
@@ -88,12 +103,14 @@ def lines_of(problems: Iterable[Problem], severity: Severity) -> list[str]:
     ]
 
 
-def shortlist(node: str, problems: Iterable[Problem], forgotten: Mapping[str, int]) -> list[Problem]:
-    """Return as many problems as fit a report, errors first. For each kind of which some are left out, one more says so.
+def shortlist(
+    node: str, problems: Iterable[Problem], forgotten: Mapping[tuple[str, Severity], int]
+) -> list[Problem]:
+    """Return as many problems as fit a report, errors first. Further ones count those that are left out.
 
-    :param forgotten: by kind, how many problems the node no longer knows
+    :param forgotten: by kind and severity, how many reports of problems the node has dropped
     """
-    kinds: dict[str, list[Problem]] = {kind: [] for kind, count in forgotten.items() if count}
+    kinds: dict[str, list[Problem]] = {}
     for problem in sorted(problems, key=lambda problem: problem.severity != "error"):
         kinds.setdefault(problem.kind, []).append(problem)
     listed: list[Problem] = []
@@ -102,13 +119,36 @@ def shortlist(node: str, problems: Iterable[Problem], forgotten: Mapping[str, in
             of_kind[: ROUTES_LISTED_MAX if kind in (ProblemKind.BRIDGE, ProblemKind.BACKLOG) else LISTED_MAX]
         )
         listed += fitting
-        rest = of_kind[len(fitting) :]
-        count = len(rest) + forgotten.get(kind, 0)
-        if count:
-            text = f"{node}: {count} more problems of the kind `{kind}` are not listed"
-            severity = "error" if forgotten.get(kind) else rest[0].severity
+        for severity, count in Counter(problem.severity for problem in of_kind[len(fitting) :]).items():
+            text = f"{node}: {count} more {_NOUNS[severity]} of the kind `{kind}` are not listed"
             listed.append(Problem(kind, node, "", text, "", severity, count))
+    for (kind, severity), count in forgotten.items():
+        text = (
+            f"{node}: {count} reports of {_NOUNS[severity]} of the kind `{kind}` were dropped, because too many were"
+            " open. It is not known whether they still hold"
+        )
+        listed.append(Problem(kind, node, "", text, "", severity))
     return listed
+
+
+def without_free_text(node: str, problems: Iterable[Problem]) -> list[Problem]:
+    """Return the problems of a report for somebody who may not read everything.
+
+    A free text, such as that of an exception, can name any route and hold any value. Such problems are only counted.
+    """
+    shown: list[Problem] = []
+    withheld = Counter[tuple[str, Severity]]()
+    for problem in problems:
+        if problem.kind not in _FIXED_TEXT_KINDS:
+            withheld[problem.kind, problem.severity] += problem.count
+        elif (problem.kind, problem.subject) == (ProblemKind.SILENT, FAILED):
+            shown.append(msgspec.structs.replace(problem, text=f"{problem.node} has failed and ended"))
+        else:
+            shown.append(problem)
+    for (kind, severity), count in withheld.items():
+        text = f"{node}: {_NOUNS[severity]} of the kind `{kind}` whose texts are withheld: {count}"
+        shown.append(Problem(kind, node, "", text, "run `meshfold status` as the operator", severity, count))
+    return shown
 
 
 def _fitting(problems: list[Problem]) -> list[Problem]:

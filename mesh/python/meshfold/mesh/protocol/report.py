@@ -12,7 +12,7 @@ import msgspec
 
 from meshfold.mesh.protocol.call import Call, Record
 from meshfold.mesh.protocol.elections import GroupRow
-from meshfold.mesh.protocol.figures import Counts, Figure, Measure, Name
+from meshfold.mesh.protocol.figures import Counts, ElectionName, Figure, Measure, Name
 from meshfold.mesh.protocol.flow_totals import FlowTotals
 from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.problem import Problem
@@ -41,8 +41,8 @@ class TaskRow(Record, frozen=True):
 
     #: its journal. Who may read that may see the row
     route: Name
-    work: Name
-    task: Name
+    work: ElectionName
+    task: ElectionName
     counters: Counts
     gauges: Counts
 
@@ -113,8 +113,8 @@ class Report(Record, frozen=True, kw_only=True):
     totals: FlowTotals = FlowTotals()
     work: list[TaskRow] = []
     #: the elections in which it is a candidate, with the seconds since it last knew of a leader, and those that it leads
-    campaigns: dict[Name, Measure] = {}
-    leads: list[Name] = []
+    campaigns: dict[ElectionName, Measure] = {}
+    leads: list[ElectionName] = []
 
     # Optional sections.
     members: list[MemberRow] = []

@@ -237,7 +237,8 @@ class RequestListener(Generic[Request]):
         # Usually a field of the request has the wrong type.
         refusals.reject("format", f"a question of {sender.name}")
         _log.debug("a question of %s could not be worked on", sender.name, exc_info=error)
-        return AnswerMessage.refusing(FrameRejected("format", f"{type(error).__name__}: {error}"))
+        # The text of the exception may hold what the sender must not read.
+        return AnswerMessage.refusing(FrameRejected("format", type(error).__name__))
 
     def _check_member(self, sender: Identity) -> None:
         """Return if the sender was not retired.

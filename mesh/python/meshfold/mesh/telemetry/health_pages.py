@@ -91,7 +91,8 @@ class _Pages:
                 checks.append(HealthLine(f"node {name}", "failed", "does not take part"))
                 continue
             prefix = f"{name} " if len(reports) > 1 else ""
-            checks += (replace(check, name=prefix + check.name) for check in readiness_checks(report))
+            own_checks = readiness_checks(report, free_text=request.loopback)
+            checks += (replace(check, name=prefix + check.name) for check in own_checks)
         # Its parts may be ready before the node has started.
         if not checks or not self._started():
             checks.append(HealthLine("node", "failed", "starting"))

@@ -41,6 +41,8 @@ class PageRequest(NamedTuple):
 
     verbose: bool
     accept: str
+    #: whether the server listens on loopback, so that only this machine can ask
+    loopback: bool = False
 
 
 #: Returns (status, content type, body) of a page.
@@ -140,7 +142,7 @@ class _Handler(BaseHTTPRequestHandler):
             return
         try:
             status, content_type, content = page(
-                PageRequest("verbose" in query, self.headers.get("accept", ""))
+                PageRequest("verbose" in query, self.headers.get("accept", ""), self._ours.loopback)
             )
         except Exception:
             log.exception("the page %s cannot be made", parts.path)

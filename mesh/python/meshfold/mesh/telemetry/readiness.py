@@ -11,8 +11,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from msgspec import structs
+
 from meshfold.mesh.protocol.findings import bridge_problem, findings
-from meshfold.mesh.protocol.problem import Problem, ProblemKind
+from meshfold.mesh.protocol.problem import Problem, ProblemKind, without_free_text
 from meshfold.mesh.protocol.report import Report
 
 __all__ = ("HealthLine", "page_of", "readiness_checks")
@@ -37,8 +39,13 @@ class HealthLine:
     detail: str
 
 
-def readiness_checks(report: Report) -> list[HealthLine]:
-    """Return the checks of a node. If the report has the rows of bridges, there is one for each."""
+def readiness_checks(report: Report, *, free_text: bool = True) -> list[HealthLine]:
+    """Return the checks of a node. If the report has the rows of bridges, there is one for each.
+
+    :param free_text: False to only count the problems whose texts can hold values
+    """
+    if not free_text:
+        report = structs.replace(report, problems=without_free_text(report.name, report.problems))
     problems = findings({report.name: report})
     kinds = {problem.kind for problem in problems}
     passed = {

@@ -118,10 +118,12 @@ def _lines(state: Status) -> list[str]:
 
 
 def _group(group: GroupState, answering: set[str]) -> str:
+    # A member chooses the name, and other lines begin with these words.
+    name = f"election {group.group}" if group.group in ("problem", "warning") else group.group
     if group.candidates:
-        return f"{group.group}: leader unknown, waiting to lead: {', '.join(group.candidates)}"
+        return f"{name}: leader unknown, waiting to lead: {', '.join(group.candidates)}"
     leader = f"leader {group.leader}" if group.leader is not None else "leader unknown"
     if group.kind == "election" and group.leader not in (None, *answering):
         leader += " (does not answer; it leads until its lease ends)"
     voters = f", voters {', '.join(group.voters)}" if len(group.voters) > 1 else ""
-    return f"{group.group}: {leader}, term {group.term}{voters}"
+    return f"{name}: {leader}, term {group.term}{voters}"

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from meshfold.core.errors import TooLarge
 from meshfold.core.query import Answer, Row
 from meshfold.core.query.commands import PAGE_ROWS_MAX
-from meshfold.mesh.protocol.node_queries import AskGraph
+from meshfold.mesh.protocol.node_queries import GRAPH, AskGraph
+from meshfold.mesh.protocol.paging import ListingDeadline
 
 __all__ = ("WIRING", "wiring_rows")
 
@@ -22,7 +24,9 @@ async def wiring_rows(ask: Callable[[AskGraph], Awaitable[Answer]]) -> list[Row]
     """Return the rows of `WIRING` from the node that `ask` asks.
 
     :raises TooLarge: if there are too many pages
+    :raises TransportTimeout: if they take longer than a `ListingDeadline` allows
     """
+    deadline = ListingDeadline(asyncio.get_running_loop().time, GRAPH.timeout_s)
     rows: list[Row] = []
     for command in WIRING:
         after: str | None = ""
@@ -32,6 +36,7 @@ async def wiring_rows(ask: Callable[[AskGraph], Awaitable[Answer]]) -> list[Row]
             after = page.next
             if not after:
                 break
+            deadline.check(len(page.rows))
         if after:
             raise TooLarge(f"its answer has more than {PAGES_MAX} pages", item=command)
     return rows

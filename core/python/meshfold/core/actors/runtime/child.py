@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
 __all__ = ("serve",)
 
+#: Changes of problems that may wait for the parent, by the severity of the next one. No other change crowds out an error.
+_CHANGES_MAX = {"warning": PROBLEMS_MAX, None: 2 * PROBLEMS_MAX, "error": 3 * PROBLEMS_MAX}
+
 
 class _ChildProblems(Problems):
     """Notes each change for the parent. Any thread may make one, but only that of the ticks may use the pipe."""
@@ -50,7 +53,8 @@ class _ChildProblems(Problems):
         self._note(subject, None)
 
     def _note(self, subject: str, problem: OpenProblem | None) -> None:
-        if subject in self._changes or len(self._changes) <= PROBLEMS_MAX:
+        room = _CHANGES_MAX[problem.severity if problem else None]
+        if subject in self._changes or len(self._changes) <= room:
             self._changes[subject] = problem
 
     def send(self, pipe: Connection) -> None:
