@@ -119,7 +119,8 @@ def shortlist(
             of_kind[: ROUTES_LISTED_MAX if kind in (ProblemKind.BRIDGE, ProblemKind.BACKLOG) else LISTED_MAX]
         )
         listed += fitting
-        for severity, count in Counter(problem.severity for problem in of_kind[len(fitting) :]).items():
+        left_out = Counter[Severity](problem.severity for problem in of_kind[len(fitting) :])
+        for severity, count in left_out.items():
             text = f"{node}: {count} more {_NOUNS[severity]} of the kind `{kind}` are not listed"
             listed.append(Problem(kind, node, "", text, "", severity, count))
     for (kind, severity), count in forgotten.items():
