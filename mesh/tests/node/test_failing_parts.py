@@ -285,7 +285,7 @@ async def test_a_bridge_fails_alone_and_is_a_problem_until_it_is_closed(
     level = route("hub", "tank", "level", schema=Schema.float())
     async with mesh.node("hub") as hub:
         bridge = await hub.share(level).ready(WAIT_S)
-        monkeypatch.setattr(bridge, "_sealed", fail)
+        monkeypatch.setattr("meshfold.mesh.live.frame_writer.FrameWriter._sealed", fail)
         hub.graph.publish(level, 1.0)
         await until_status_has(hub, f"the bridge of {level.text} has failed: Bug: cannot seal")
         with pytest.raises(Bug):
