@@ -207,9 +207,9 @@ async def test_a_heartbeat_does_not_count_events_as_lost_that_wait_for_their_key
         with monkeypatch.context() as patched:
             patched.setattr(parts_of(reader).sealing.opener, "open_events", without_key)
             edge.graph.publish_many(FLOW, range(207))
-            await until(lambda: sender.next_seq == 208 and bridge.flow("panel")[0]["offered"] == 207)
+            await until(lambda: sender.next_seq == 208 and bridge.flow("panel")[0].offered == 207)
             (row,) = bridge.flow("panel")
-            assert (row["dropped"], row["pending"], row["unexplained"]) == ({}, 207, 0)
+            assert (row.dropped, row.pending, row.unexplained) == ({}, 207, 0)
         parts_of(reader).policy_sync.pending.release()
         assert (delivered(reader), lost(reader)) == (207, {})
 
@@ -259,8 +259,8 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
                 await operator.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
                 await until(lambda: parts_of(reader).policy_sync.pending.given_up > 0)
             bridge: Any = reader.read(FLOW)
-            await until(lambda: bridge.flow("outsider")[0]["dropped"].get("epoch_unknown", 0) > 0)
-            assert bridge.flow("outsider")[0]["unexplained"] == 0
+            await until(lambda: bridge.flow("outsider")[0].dropped.get("epoch_unknown", 0) > 0)
+            assert bridge.flow("outsider")[0].unexplained == 0
             assert load.sent > bridge.counters["delivered"]
         assert hub.name == "hub"
 
