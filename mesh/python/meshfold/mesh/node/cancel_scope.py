@@ -9,9 +9,25 @@ import threading
 
 from meshfold.core.concurrency.scope import error_text
 
-__all__ = ("CancelScope",)
+__all__ = ("CancelScope", "is_requested_end")
 
 log = logging.getLogger("meshfold.node")
+
+
+def is_requested_end(error: BaseException) -> bool:
+    """Whether an exception ends a block on purpose, and not because something has failed. Call it where the block runs."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_requested_end, error.exceptions))
+    if isinstance(error, SystemExit):
+        return error.code in (None, 0)
+    if isinstance(error, asyncio.CancelledError):
+        # It also comes from awaiting another task that was cancelled.
+        try:
+            task = asyncio.current_task()
+        except RuntimeError:
+            return False
+        return task is not None and task.cancelling() > 0
+    return isinstance(error, KeyboardInterrupt | GeneratorExit)
 
 
 class CancelScope:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 from meshfold._native import end_in_child
 from meshfold.consensus import LEASE_S, Fence, Token
 from meshfold.core import Event, Graph, Route, SystemClock
+from meshfold.core.concurrency.scope import error_text
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import TransportTimeout, WiringError
 from meshfold.core.model.arguments import check_choice
@@ -28,7 +29,7 @@ from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.directory import Member
 from meshfold.mesh.member.enrolment.find_enrolment import find_enrolment
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
-from meshfold.mesh.node.cancel_scope import CancelScope
+from meshfold.mesh.node.cancel_scope import CancelScope, is_requested_end
 from meshfold.mesh.node.failover import STATE_BYTES
 from meshfold.mesh.node.inspector import Inspector
 from meshfold.mesh.node.recording import Recording, ReplayedRecording, begin_recording, replay_file
@@ -79,6 +80,9 @@ class Node:
 
     If a part fails that the node cannot do without, the block is interrupted and raises that error, so that the program can be
     restarted. For example, it raises `StoreUnavailable` if the disk of a voter fails for good.
+
+    If an exception leaves the block, `meshfold status` says that the node has failed, until it runs again. Ctrl-C, `sys.exit(0)` and
+    the cancellation of the task are clean stops. So is every end of `operator`, and of a node that was made with `stays=False`.
     """
 
     def __init__(
@@ -88,6 +92,7 @@ class Node:
         *,
         telemetry: TelemetrySettings | None = None,
         quiet: bool = False,
+        stays: bool = True,
         needs_keys: bool = True,
         wait_s: float | None = None,
         health_listen: str | None = None,
@@ -99,6 +104,8 @@ class Node:
         self._leave_health: Callable[[], None] | None = None
         self._started = False
         self._quiet = quiet
+        #: whether the node is missed if an error ends its block. That of a command is not
+        self._stays = stays and name != OPERATOR
         self._needs_keys = needs_keys
         if telemetry is None:
             # The operator's nodes are commands: short, many, and not worth tracing.
@@ -189,11 +196,6 @@ class Node:
     def network_host(self) -> NetworkHost:
         """What `NodePlacement` needs of this node. Raises `WiringError` if the node is not connected."""
         return self._running().network_host()
-
-    def announce_failure(self, reason: str) -> None:
-        """Tell the voters in the last heartbeat that this node ends with a failure. The first reason counts."""
-        heartbeats = self._running().presence.heartbeats
-        heartbeats.failure = heartbeats.failure or reason
 
     def report(self, *sections: str) -> Reply[Report]:
         """The state of this node, from which its health pages and metrics are made. It asks no other node.
@@ -758,7 +760,19 @@ class Node:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if os.getpid() == self._pid and self._session is not None:
+        if os.getpid() == self._pid:
+            await self._leave(kind, self._failure_of(error))
+
+    def _failure_of(self, error: BaseException | None) -> str:
+        """What the voters are told about the exception that ends the block. Call it where the block runs."""
+        if error is None or not self._stays or is_requested_end(error):
+            return ""
+        return f"its app: {error_text(error)}"
+
+    async def _leave(self, kind: type[BaseException] | None, failure: str) -> None:
+        if self._session is not None:
+            heartbeats = self._session.presence.heartbeats
+            heartbeats.failure = heartbeats.failure or failure
             await self._end(kind)
 
     def __enter__(self) -> Self:
@@ -784,7 +798,7 @@ class Node:
         if os.getpid() != self._pid:
             return
         try:
-            Reply(self.__aexit__(kind, error, trace), loop).result(STOP_S)
+            Reply(self._leave(kind, self._failure_of(error)), loop).result(STOP_S)
         finally:
             self._stop_loop(loop)
 

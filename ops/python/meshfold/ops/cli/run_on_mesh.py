@@ -51,7 +51,8 @@ async def _run(context: Context, work: Callable[[Node], Awaitable[T]], *, quiet:
     if quiet and context.member and context.authority_dir is not None:
         name = operator_of(AuthorityFolder.open(context.authority_dir).issuer.certificate.identity_pub)
     # Traces of short commands are of no use.
-    async with Node(name, context, quiet=quiet, needs_keys=needs_keys, telemetry=TelemetrySettings()) as node:
+    node = Node(name, context, quiet=quiet, stays=False, needs_keys=needs_keys, telemetry=TelemetrySettings())
+    async with node:
         node.admin.require_any_grant()
         return await first_of(work(node), _end_of(context))
 

@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
 from meshfold.core import Address, Route, Schema
-from meshfold.core.concurrency.scope import error_text
 from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.base.user_modules import import_user_module
@@ -141,11 +140,7 @@ async def run_node(
             starting = None
             if on_ready is not None:
                 await on_ready(node)
-            try:
-                await app(node, stop)
-            except Exception as error:
-                node.announce_failure(f"its app: {error_text(error)}")
-                raise
+            await app(node, stop)
             await stop.wait()
     except asyncio.CancelledError:
         if starting is None or not stop.is_set():

@@ -1,0 +1,76 @@
+"""How the block of a node ends decides what the voters hear, and its end always releases everything."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+from meshfold.mesh import Node
+from meshfold.mesh.node.local import LocalMesh
+from node_parts import parts_of
+from waiting import until
+
+
+async def heard(hub: Node, node: Node) -> None:
+    """Wait until the hub has a heartbeat of this run of the node."""
+    directory = parts_of(hub).trust.directory
+    await until(lambda: directory.incarnation(bytes.fromhex(node.id)) == node.graph.incarnation)
+
+
+async def last_words(hub: Node, node: Node) -> str:
+    """Wait for the last heartbeat of a node. Return its failure, which is empty after a clean stop."""
+    directory = parts_of(hub).trust.directory
+    tag = bytes.fromhex(node.id)
+    await until(lambda: (last := directory.last(tag)) is not None and (last.closing or last.failure))
+    return directory.failure(node.name)
+
+
+async def test_an_error_that_leaves_the_block_is_a_failure_and_a_requested_end_is_not(
+    mesh: LocalMesh,
+) -> None:
+    async def cancelled_from_outside(node: Node) -> None:
+        async with node:
+            await heard(hub, node)
+            task.cancel()
+            await asyncio.Event().wait()
+
+    def blocking(node: Node) -> None:
+        with pytest.raises(RuntimeError), node:
+            asyncio.run(heard(hub, node))
+            raise RuntimeError("no driver")
+
+    async with mesh.node("hub") as hub:
+        for error, failure in (
+            (RuntimeError("no driver"), "its app: RuntimeError: no driver"),
+            (SystemExit("no bus"), "its app: SystemExit: no bus"),
+            (asyncio.CancelledError(), "its app: CancelledError"),
+            (SystemExit(0), ""),
+            (KeyboardInterrupt(), ""),
+        ):
+            edge = mesh.node("edge")
+            with pytest.raises(type(error)):
+                async with edge:
+                    await heard(hub, edge)
+                    raise error
+            assert await last_words(hub, edge) == failure
+
+        edge = mesh.node("edge")
+        await asyncio.to_thread(blocking, edge)
+        assert await last_words(hub, edge) == "its app: RuntimeError: no driver"
+
+        edge = mesh.node("edge")
+        task = asyncio.create_task(cancelled_from_outside(edge))
+        await asyncio.wait((task,))
+        assert await last_words(hub, edge) == ""
+
+
+async def test_the_error_of_a_command_is_no_failure_of_its_node(mesh: LocalMesh) -> None:
+    assert mesh.context is not None
+    async with mesh.node("hub") as hub:
+        for node in (mesh.node("operator"), Node("edge", mesh.context, stays=False)):
+            with contextlib.suppress(RuntimeError):
+                async with node:
+                    await heard(hub, node)
+                    raise RuntimeError("no such route")
+            assert await last_words(hub, node) == ""
