@@ -118,6 +118,7 @@ class Control:
         await raft.listen(group)
         group.start()
         if len(trust.known_voters.replicas) == 1 and group.has_members([raft_id(me.identity.tag)]):
+            await policy_store.restore_lost_record()
             # Nobody has to be waited for, so the policy is in force before the first query.
             await policy_store.lead()
         return control

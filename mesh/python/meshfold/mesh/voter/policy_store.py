@@ -13,7 +13,7 @@ from typing import Final
 
 from meshfold.consensus import RaftLog
 from meshfold.core import Address
-from meshfold.core.errors import FrameRejected, NoQuorum, QueueFull, WiringError
+from meshfold.core.errors import ConfigError, FrameRejected, NoQuorum, QueueFull, WiringError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Versioned
 from meshfold.mesh.member.connection import BrokerConnection
@@ -102,6 +102,29 @@ class PolicyStore:
         self._past: list[Raise] = []
         #: key packets made since the start
         self.packets = 0
+
+    async def restore_lost_record(self) -> None:
+        """At the start of the only voter: put the policy that it has saved as a node into the log, if the log has an older one.
+
+        That is so after the damaged end of the log was discarded. Other nodes have the newer record, too, and refuse older ones.
+
+        :raises ConfigError: if the saved policy is not signed by this voter
+        """
+        own = self._trust.policy.record
+        logged = await self._log.get(POLICY_KEY)
+        if own.rank <= (self.record if logged is None else PolicyRecord.parse(logged.value)).rank:
+            return
+        try:
+            own.verify(self._me.context.cluster, self._trust.voters_by_tag)
+        except FrameRejected as error:
+            raise ConfigError(
+                f"this voter has saved a newer policy than its control log has, and cannot verify it: {error}",
+                fix="meshfold voter rebuild --dir DIR --key-file FILE",
+                item="policy",
+            ) from None
+        # The keys are not in the log's files, so only their digests were lost.
+        await self._shared.note()
+        await self._log.put(POLICY_KEY, own.encode())
 
     async def lead(self) -> None:
         """Return when this voter may decide: it leads, has the newest record, and holds every key that the log lists.

@@ -1,0 +1,29 @@
+"""The only voter starts again after the damaged end of its log was discarded."""
+
+from __future__ import annotations
+
+from meshfold.consensus.repair import discard_damage
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
+from node_parts import control_of, parts_of
+from waiting import WAIT_S, until
+
+
+async def test_the_policy_does_not_go_back_with_the_log(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        async with mesh.node("outsider"), mesh.node("edge"):
+            pass
+        (log,) = mesh.state_dir.glob("voter/*/raft/log.*")
+        length = log.stat().st_size
+        await operator.query(MEMBER_RETIRE, WhichMember("outsider"), timeout=WAIT_S)
+        store = control_of(hub).policy_store
+        await until(lambda: parts_of(hub).trust.policy.record.revoked)
+        before = store.record
+    discard_damage(log.parent, length)
+
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        store = control_of(hub).policy_store
+        assert (store.record.revoked, store.record.epochs) == (before.revoked, before.epochs)
+        rotated = await store.rotate(())
+        assert rotated.rank > before.rank
+        await until(lambda: parts_of(edge).trust.policy.record.rank >= rotated.rank)
