@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
+import threading
 
 import pytest
+from meshfold.core import Schema, route
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from node_parts import parts_of
-from waiting import until
+from waiting import WAIT_S, until
 
 
 async def heard(hub: Node, node: Node) -> None:
@@ -74,3 +78,37 @@ async def test_the_error_of_a_command_is_no_failure_of_its_node(mesh: LocalMesh)
                     await heard(hub, node)
                     raise RuntimeError("no such route")
             assert await last_words(hub, node) == ""
+
+
+@pytest.mark.parametrize("durable", [True, False], ids=["flushing", "draining"])
+def test_ctrl_c_hurries_a_close_that_waits_for_the_broker(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, durable: bool
+) -> None:
+    def interrupted_wait(*args: object) -> None:
+        # With a bridge, the interrupt comes before the flush. Without one, it comes during the drain.
+        asyncio.run(until(lambda: durable or transport.closed))
+        raise KeyboardInterrupt
+
+    assert mesh.server is not None
+    level = route("hub", "tank", "level", schema=Schema.int())
+    try:
+        with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt), mesh.node("hub") as hub:
+            transport = hub.transport
+            scope = parts_of(hub).scope
+            if durable:
+                hub.share(level, contract="at_least_once", keep_bytes=2**20).ready(WAIT_S).result()
+                parts_of(hub)._stages.work.defer(lambda: until(lambda: transport.closed))
+            os.kill(mesh.server.pid, signal.SIGSTOP)
+            hub.graph.publish(level, 1)
+            patched.setattr("meshfold.mesh.transport.connection.DRAIN_S", 10 * WAIT_S)
+            patched.setattr("meshfold.mesh.node.loop_thread.STOP_S", WAIT_S)
+            patched.setattr("concurrent.futures.wait", interrupted_wait)
+            if durable:
+                patched.setattr("meshfold.mesh.store.outgoing.CLOSE_S", 10 * WAIT_S)
+    finally:
+        os.kill(mesh.server.pid, signal.SIGCONT)
+    assert scope.closed
+    assert not asyncio.all_tasks(scope.loop)
+    assert "meshfold-hub" not in [thread.name for thread in threading.enumerate()]
+    with mesh.node("hub"):
+        pass

@@ -157,7 +157,7 @@ class Resumption:
         transport = self._connection.transport
         timeout_s = 5 * PAUSE_S
         while True:
-            if transport.connected:
+            if transport.connected or transport.closed:
                 with contextlib.suppress(TransportTimeout):
                     await transport.barrier(timeout_s)
                     if not self._held or self._job is not None:

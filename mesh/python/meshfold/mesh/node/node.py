@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
@@ -16,8 +14,7 @@ from meshfold._native import end_in_child
 from meshfold.consensus import LEASE_S, Fence, Token
 from meshfold.core import Event, Graph, Route, SystemClock
 from meshfold.core.concurrency.scope import error_text
-from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import TransportTimeout, WiringError
+from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import CONTRACTS
@@ -32,6 +29,7 @@ from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.node.cancel_scope import CancelScope, is_requested_end
 from meshfold.mesh.node.failover import STATE_BYTES
 from meshfold.mesh.node.inspector import Inspector
+from meshfold.mesh.node.loop_thread import LoopThread
 from meshfold.mesh.node.recording import Recording, ReplayedRecording, begin_recording, replay_file
 from meshfold.mesh.node.session import Session
 from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
@@ -59,17 +57,9 @@ __all__ = ("Node",)
 
 T = TypeVar("T")
 
-#: Seconds that a plain `with` block waits for its node to stop.
-STOP_S = 15.0
-
 
 def _text(path: str | Path | None) -> str | None:
     return None if path is None else str(path)
-
-
-async def _cancel_all() -> None:
-    """Cancel every other task of this loop, so that an interrupted start releases what it holds."""
-    await end_jobs(task for task in asyncio.all_tasks() if task is not asyncio.current_task())
 
 
 class Node:
@@ -83,6 +73,8 @@ class Node:
 
     If an exception leaves the block, `meshfold status` says that the node has failed, until it runs again. Ctrl-C, `sys.exit(0)` and
     the cancellation of the task are clean stops. So is every end of `operator`, and of a node that was made with `stays=False`.
+
+    Ctrl-C while a plain `with` closes drops the connection instead of waiting for the broker. The node still releases its folder.
     """
 
     def __init__(
@@ -117,7 +109,7 @@ class Node:
         self._session: Session | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._scope: CancelScope | None = None
-        self._thread: threading.Thread | None = None
+        self._thread: LoopThread | None = None
         self._enrolment = find_enrolment(context, name)
         self._graph = Graph(name=name, producer=self._enrolment.identity.tag, incarnation=os.urandom(8))
         register_after_fork(self)
@@ -777,33 +769,14 @@ class Node:
 
     def __enter__(self) -> Self:
         check_process(self._pid)
-        loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=loop.run_forever, name=f"meshfold-{self._name}", daemon=True)
-        self._thread.start()
-        try:
-            # No timeout: each step of the start has its own, and a voter may wait for its server.
-            Reply(self.__aenter__(), loop).result()
-        except BaseException:
-            with contextlib.suppress(TransportTimeout):
-                Reply(_cancel_all(), loop).result(STOP_S)
-            self._stop_loop(loop)
-            raise
+        self._thread = LoopThread(f"meshfold-{self._name}")
+        self._thread.begin(self.__aenter__())
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._loop is not None
-        loop = self._loop
-        if os.getpid() != self._pid:
-            return
-        try:
-            Reply(self._leave(kind, self._failure_of(error)), loop).result(STOP_S)
-        finally:
-            self._stop_loop(loop)
-
-    def _stop_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        loop.call_soon_threadsafe(loop.stop)
-        if self._thread is not None:
-            self._thread.join(STOP_S)
-        loop.close()
+        if os.getpid() == self._pid and self._session is not None:
+            assert self._thread is not None
+            hurry = self._session.connection.transport.abandon
+            self._thread.end(self._leave(kind, self._failure_of(error)), hurry)

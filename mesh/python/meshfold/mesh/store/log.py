@@ -108,6 +108,11 @@ class DurableLog:
         self._asking = asyncio.Lock()
         self._timeouts = 0
 
+    @property
+    def reachable(self) -> bool:
+        """Whether the broker can still be reached, now or later."""
+        return not self._connection.transport.closed
+
     async def declare(
         self, route: Route[Any], contract: str, retention: Retention, token: Token | None = None
     ) -> Declared:

@@ -273,9 +273,11 @@ class DurableShare(Bridge):
         }
 
     async def _flush(self) -> None:
-        for level in ("queued", "durable"):
+        with contextlib.suppress(MeshfoldError):
+            await self._reached("queued", CLOSE_S)
+        if self._log.reachable:
             with contextlib.suppress(MeshfoldError):
-                await self._reached(level, CLOSE_S)
+                await self._reached("durable", CLOSE_S)
 
     def _close_queue(self) -> None:
         self._become_closed()

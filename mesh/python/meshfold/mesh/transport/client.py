@@ -260,7 +260,7 @@ class HardenedClient(Client):
         return super()._connect_command()
 
     async def ping(self, answered: asyncio.Future[bool]) -> None:
-        """Send a PING after all published messages. Its PONG sets `answered`."""
+        """Send a PING after all published messages. Its PONG sets `answered` to True, and `hang_up` to False."""
         await self._send_ping(answered)
 
     def use_nkey(self, public: str) -> None:
@@ -273,6 +273,9 @@ class HardenedClient(Client):
         self._pending = []
         self._pending_data_size = 0
         self._abort()
+        for waiting in self._pongs:
+            if not waiting.done():
+                waiting.set_result(False)
         await self.close()
         # asyncio closes the socket in the next iteration of the loop.
         await asyncio.sleep(0)

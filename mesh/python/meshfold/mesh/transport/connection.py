@@ -317,11 +317,11 @@ class NatsConnection:
         if self.client.is_closed:
             raise TransportClosed("the connection is closed", because="closed")
         answered = asyncio.get_running_loop().create_future()
-        try:
+        with contextlib.suppress(TimeoutError, errors.Error, OSError):
             await self.client.ping(answered)
-            await asyncio.wait_for(answered, timeout_s)
-        except (TimeoutError, errors.Error, OSError):
-            raise TransportTimeout("the broker did not answer", subject="PING", timeout_s=timeout_s) from None
+            if await asyncio.wait_for(answered, timeout_s):
+                return
+        raise TransportTimeout("the broker did not answer", subject="PING", timeout_s=timeout_s)
 
     async def close(self, *, drain: bool) -> None:
         """Close the connection. With `drain`, published messages are sent and received ones are handled first."""

@@ -129,6 +129,11 @@ class NatsTransport:
         return self._connection is not None and self._connection.connected
 
     @property
+    def closed(self) -> bool:
+        """Whether it has begun to close, so that it will never connect again."""
+        return self._closed
+
+    @property
     def login_faults(self) -> list[str]:
         """What is unsafe about the login. See `meshfold.mesh.transport.login.login_faults`."""
         return login_faults(self._login.jwt()) if self._login.jwt is not None else []
@@ -562,6 +567,12 @@ class NatsTransport:
                 await self._scope.close()
         finally:
             await self._close_connections(drain)
+
+    async def abandon(self) -> None:
+        """Close without waiting for the server. It also ends the wait of a `close` that has begun."""
+        if self._connection is not None:
+            await self._connection.abandon()
+        await self.close(drain=False)
 
     async def _close_connections(self, drain: bool) -> None:
         for old in self._retiring:
