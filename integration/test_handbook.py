@@ -57,9 +57,9 @@ class Plant:
         if previous := os.environ.get("MESHFOLD_TEST_PREVIOUS"):
             for name in ("a", "b", "c", "edge"):
                 self.hosts[name].python = f"{previous}/.venv/bin/python"
-        # Host b has a disk of its own, and host c a clock of its own.
+        # Host b has a disk of its own, with a little more space than `status` asks for, and host c a clock of its own.
         self._disk.mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m,mode=700", "disk", self._disk], check=True)
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=320m,mode=700", "disk", self._disk], check=True)
         clock = self.hosts["c"].environ["LD_PRELOAD"] = str(self.hosts["c"].folder / "clock.so")
         subprocess.run(
             ["cc", "-shared", "-fPIC", "-o", clock, Path(__file__).with_name("wrong_clock.c")], check=True
@@ -170,7 +170,7 @@ class Plant:
 
     def fill_disk(self) -> None:
         with suppress(OSError):
-            (self._disk / "filler").write_bytes(bytes(65 << 20))
+            (self._disk / "filler").write_bytes(bytes(321 << 20))
 
     def doctor_says(self, words: str, meanwhile: Callable[[], object] = lambda: None, on: str = "a") -> None:
         said = [""]

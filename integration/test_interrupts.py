@@ -148,7 +148,7 @@ def test_on_a_terminal_the_view_is_drawn_and_ctrl_c_ends_it(machine: Machine) ->
         screen.extend(os.read(terminal, 65_536))
         text = screen.decode(errors="replace")
         return all(
-            word in text for word in ("edge/host/cpu", "p99 ms", "leader", "term 1", "refused", "latest")
+            word in text for word in ("edge/host/cpu", "p99 ms", "leader", "term 2", "refused", "latest")
         )
 
     wait_for(drawn, lambda: screen.decode(errors="replace")[-2000:])
