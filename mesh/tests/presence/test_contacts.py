@@ -107,7 +107,9 @@ async def test_a_command_follows_a_route_without_being_a_member(mesh: LocalMesh)
 
 
 async def test_a_member_is_found_by_its_name_though_nobody_here_hears_it(mesh: LocalMesh) -> None:
-    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel"):
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
+        directory = parts_of(hub).trust.directory
+        await until(lambda: all(directory.alive(bytes.fromhex(node.id)) for node in (edge, panel)))
         assert (await edge.query(REPORT, AskReport(), node="panel")).name == "panel"
         assert set((await edge.query_all(REPORT, AskReport())).answers) == {"hub", "panel"}
         with pytest.raises(ConfigError, match="edge, hub, panel"):

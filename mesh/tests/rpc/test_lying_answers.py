@@ -175,10 +175,12 @@ async def test_who_may_not_read_all_routes_learns_of_problems_but_not_their_text
 
 
 async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: LocalMesh) -> None:
-    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("outsider") as outsider:
         await edge.share(PRESSURE).ready(WAIT_S)
         event = edge.graph.publish(PRESSURE, 1.0)
         liar = await narrow(mesh, outsider)
+        # The commands ask only those whom the voter has heard.
+        await until(lambda: parts_of(hub).trust.directory.alive(bytes.fromhex(outsider.id)))
         row = replace(FLOW, route=PRESSURE.text, reader="panel", unexplained=5000)
         renamed = catalog_row(OWN, route=PRESSURE.text)
         liar.answers(
