@@ -35,6 +35,8 @@ async def test_a_reader_hears_the_owner_of_its_route_and_of_that_route_alone(mes
         tags = {node.name: parts_of(node).me.identity.tag for node in (hub, edge, panel, other)}
         heard = parts_of(panel).trust.directory.last(tags["edge"])
         assert heard is not None and [one.address for one in heard.routes] == [PRESSURE.address]
+        # The reader may be ready before its own heartbeat has reached the owner.
+        await until(lambda: parts_of(edge).trust.directory.last(tags["panel"]))
         back = parts_of(edge).trust.directory.last(tags["panel"])
         assert back is not None and back.reads == [f"d {PRESSURE.address}"]
         # The voter hears everyone; who shares no route with anybody hears the voter, and nobody hears of it.

@@ -14,7 +14,7 @@ from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.rpc import control_log
 from meshfold.mesh.voter import log_handlers
 from meshfold.ops.cli import app as cli
-from node_parts import parts_of
+from node_parts import control_of, parts_of
 
 WAIT_S = 60.0
 
@@ -61,7 +61,9 @@ async def test_what_was_not_granted_is_refused_and_the_meshs_own_keys_are_not_fo
 async def test_a_change_whose_answer_was_lost_is_applied_once(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with mesh.node("hub"), mesh.node("edge") as edge:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        # The voter writes this entry once in the background, which could fall between the two below.
+        await control_of(hub).policy_store.root_age_ms()
         voters = parts_of(edge).voter_client
         ask = voters.ask
         lost = [2]

@@ -207,6 +207,7 @@ async def test_a_time_beyond_64_bits_is_refused_on_both_sides_and_nothing_is_tak
         before = parts_of(edge).records.refusals.rejected["decode"]
         with pytest.raises(TransportTimeout):
             await panel.request(LAMP.request, 0.5, time=time_ns, timeout=1.0)
+        await until(lambda: parts_of(edge).records.refusals.rejected["decode"] > before)
         assert parts_of(edge).records.refusals.rejected["decode"] == before + 1
         assert edge.share(LAMP.request).counters["writes"] == {"taken": 0, "refused": {}}
         with edge.graph.observe(LAMP.request, lambda event: shadow.acknowledge(event, accepted=True)):

@@ -307,7 +307,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
         async with mesh.node("reader") as reader:
             seen = collect(reader)
             reader.read(COUNTS, since="first")
-            await eventually(lambda: parts_of(reader).records.refusals.rejected["role"])
+            await eventually(lambda: parts_of(reader).records.refusals.rejected["role"] and len(seen) >= 2)
             assert values(seen) == [1, 2]
 
 

@@ -6,6 +6,7 @@ to hold is that readers take each frame once, lose none of the honest ones, and 
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import random
@@ -23,7 +24,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from node_parts import parts_of
 from plain_server import PlainServer
-from waiting import until
+from waiting import POLL_S, until
 
 WAIT_S = 30.0
 VARIANTS = 100
@@ -68,6 +69,13 @@ class Store:
         """Messages the store has."""
         return int((await self.api("STREAM.INFO.KEEP"))["state"]["messages"])
 
+    async def stored_at_least(self, count: int) -> int:
+        """Wait for so many messages, and return how many there are. A reader may get one before the store has it."""
+        async with asyncio.timeout(WAIT_S):
+            while (stored := await self.stored()) < count:  # noqa: ASYNC110 - it depends on the server
+                await asyncio.sleep(POLL_S)
+        return stored
+
     async def say(self, count: int) -> None:
         """Publish one frame at a time, each handled before the next."""
         for number in range(count):
@@ -108,7 +116,7 @@ async def test_a_stored_frame_that_the_store_sends_again_is_refused(mesh: LocalM
     async with storing(mesh, tmp_path) as store:
         await store.keep()
         await store.say(VARIANTS)
-        assert await store.stored() == VARIANTS
+        assert await store.stored_at_least(VARIANTS) == VARIANTS
         consumer = {
             "stream_name": "KEEP",
             "config": {"durable_name": "c", "ack_policy": "none", "deliver_policy": "all"},
@@ -193,18 +201,20 @@ async def test_a_message_id_that_another_used_first_holds_no_frame_back(
         identity = parts_of(store.edge).me.identity.tag.hex()
         life = parts_of(store.edge).me.graph.incarnation.hex()
         before = store.rejected()
+        guesses = set[str]()
         for number in range(VARIANTS):
             guess = store.rng.choice(
                 (f"{identity}-{life}-{number}", f"{identity}.{number}", str(number), life)
             )
+            guesses.add(guess)
             await store.thief.publish(store.subject, b"burnt", headers={"Nats-Msg-Id": guess})
         await store.thief.flush()
         await until(lambda: store.rejected().get("short", 0) >= before.get("short", 0) + VARIANTS)
-        kept = await store.stored()
+        kept = await store.stored_at_least(1 + len(guesses))
         delivered = store.delivered
         await store.say(VARIANTS)
         # Every frame was kept, so none was taken for a duplicate; and none carries an id that could be.
-        assert await store.stored() == kept + VARIANTS
+        assert await store.stored_at_least(kept + VARIANTS) == kept + VARIANTS
         assert all("Nats-Msg-Id" not in message.headers for message in seen if message.data[:2] == b"MF")
         await subscription.close()
         await store.unharmed(delivered + VARIANTS)

@@ -469,6 +469,8 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
                 await listener.subscribe(subject, lambda message: heard.append(message.data))
                 await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
                 await until(lambda: not parts_of(reader).me.grants)
+                # The producer may hear of the revocation later than the reader.
+                await until(lambda: grant.hash in parts_of(edge).trust.policy.record.revoked)
                 for number in range(100):
                     edge.graph.publish(words, f"{canary} {number}")
                     await until(lambda number=number: delivered(hub, words) == number + 2)
