@@ -202,7 +202,7 @@ DURABLE_FIGURES = (
     Figure(
         "durable publish, single, median time",
         "x fsync+ack",
-        1.4,
+        1.3,
         lambda quick: asyncio.run(_single(50 if quick else 500)),
     ),
 )
