@@ -68,7 +68,7 @@ check: lint imports clippy types
 
 # The checks that import Meshfold.
 imports: bootstrap
-	PYTHONPATH=.venv/sources $(BIN)/lint-imports
+	PYTHONPATH=target/sources $(BIN)/lint-imports
 	$(BIN)/python tools/chart_values.py --check
 	$(BIN)/python -m mypy.stubtest meshfold._native --concise --ignore-disjoint-bases --allowlist tools/stubtest-allow.txt --ignore-unused-allowlist --mypy-config-file pyproject.toml
 

@@ -72,11 +72,17 @@ build_engine() {
     install --no-build-isolation --editable .
 }
 
-# Pyright and import-linter cannot follow a package over several source folders, so they get one folder of links to them.
+# Pyright and import-linter cannot follow a package over several source folders, so they get one tree with a link
+# to each file. Pyright would skip a linked folder, and a tree whose name begins with a dot.
 link_sources() {
-    rm -rf .venv/sources
-    mkdir -p .venv/sources/meshfold
-    ln -s "$PWD"/*/python/meshfold/{[a-z]*,__*__.py,*.pyi} .venv/sources/meshfold/
+    rm -rf target/sources
+    .venv/bin/python - <<'PY'
+import os, pathlib, shutil
+
+for folder in pathlib.Path.cwd().glob("*/python"):
+    ignore = shutil.ignore_patterns("__pycache__")
+    shutil.copytree(folder, "target/sources", ignore=ignore, copy_function=os.symlink, dirs_exist_ok=True)
+PY
 }
 
 # The files that need a new build when they change. Python sources are not among them.
