@@ -102,6 +102,10 @@ pub struct Policy {
 
 impl Policy {
     /// How long an entry waits after its attempt with this number has failed, ns. Attempts count from 1.
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "a pause of months need not be exact to the ns"
+    )]
     fn pause_ns(&self, attempt: u32) -> i64 {
         let growth = self.backoff_factor.powf(f64::from(attempt) - 1.0);
         // The cast saturates, and turns the NaN of zero times infinity into zero.
