@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Build both wheels, install them into an empty environment outside the checkout, and do there what a new user does first.
+# It needs the type checkers in .venv: run `make bootstrap` before.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 root=$PWD
