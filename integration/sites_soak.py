@@ -112,11 +112,11 @@ async def run_site(args: argparse.Namespace) -> None:
         await until(lambda: sum(map(len, got.values())) >= total * len(others))
         await meet(args, "arrived")
         await until(lambda: all(sites.verify(folder).equal for folder in folders))
-        links = [sites.status(one) for one in folders]
+        links = [sites.status(folder) for folder in folders]
         flow = await reader.query(ROWS, AskRows(ACCOUNTING), node="reader", timeout=WAIT_S)
         await meet(args, "verified")
     sent, frames, repairs = (
-        sum(getattr(one, f"{key}_bytes") for one in links) for key in ("sent", "frame", "repair")
+        sum(getattr(link, f"{key}_bytes") for link in links) for key in ("sent", "frame", "repair")
     )
     result = {
         "site": mesh.name,

@@ -28,10 +28,10 @@ def hub() -> None:
     with Node.open("hub") as node:
 
         def both(event: object) -> None:
-            one = node.graph.latest(RAW)
+            newest = node.graph.latest(RAW)
             two = node.graph.latest(OTHER)
-            if one is not None and two is not None:
-                node.graph.publish(WORST, max(one.value, two.value), parents=(one, two))
+            if newest is not None and two is not None:
+                node.graph.publish(WORST, max(newest.value, two.value), parents=(newest, two))
 
         node.graph.pipe(RAW).map(lambda value: value / 2).into(MEAN)
         node.graph.observe(OTHER, both)

@@ -192,14 +192,14 @@ class Node:
             claim = self.claim
             world.send(lambda: self.voter.campaign(claim, lambda found: self.on_campaign(claim, found, sent)))
 
-    def on_campaign(self, claim: Holder, found: Token | Busy, sent: int) -> None:
+    def on_campaign(self, claim: Holder, outcome: Token | Busy, sent: int) -> None:
         """Handle the answer to a campaign."""
-        if claim != self.claim or self.holding is not None or isinstance(found, Busy):
+        if claim != self.claim or self.holding is not None or isinstance(outcome, Busy):
             return
         holding = Holding(sent_ns=sent, held_ns=self.world.timing.held_ns, now_ns=self.clock())
         if holding.valid(self.clock()):
             self.holding = holding
-            self.token = found
+            self.token = outcome
             self.world.counts["leaderships"] += 1
 
     def on_kept(self, number: int, kept: bool, sent: int) -> None:

@@ -56,12 +56,12 @@ async def test_power_cut_at_any_operation_keeps_what_was_acknowledged(
         log = None
         try:
             log = on(disk)
-            found = {key: saved.value for key, saved in (await log.snapshot()).items()}
-            for key, value in found.items():
+            stored = {key: saved.value for key, saved in (await log.snapshot()).items()}
+            for key, value in stored.items():
                 assert value == acked.get(key) or (key in maybe and value == maybe[key]), f"seed {seed}"
             for key in acked:
-                assert key in found or (key in maybe and maybe[key] is None), f"seed {seed}: {key} is lost"
-            acked = found
+                assert key in stored or (key in maybe and maybe[key] is None), f"seed {seed}: {key} is lost"
+            acked = stored
             maybe = {}
             status = log.status()
             assert status.term > terms, f"seed {seed}: term {status.term} twice"

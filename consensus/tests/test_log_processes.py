@@ -103,10 +103,10 @@ async def test_kill_9_in_the_middle_of_writing_loses_nothing_acknowledged(tmp_pa
                 writer.kill()
         assert acked or enough <= 0, f"seed {seed}: the writer ended by itself"
         log = RaftLog.alone(tmp_path)
-        found = await log.snapshot("lane-")
+        stored = await log.snapshot("lane-")
         for lane, (at, index) in acked.items():
             # What was acknowledged, or a later one of this lane that was not heard of any more.
-            value = found[f"lane-{lane}"]
+            value = stored[f"lane-{lane}"]
             kept_life, _, kept_at = value.value[: len(value.value) // 20].decode().partition("-")
             assert (int(kept_life), value.version >= index) == (life, True), f"seed {seed}, life {life}"
             assert int(kept_at) >= at, f"seed {seed}, life {life}"

@@ -42,9 +42,9 @@ async def test_values_survive_a_restart_and_each_opening_is_a_new_term(tmp_path:
     log = await opened(tmp_path)
     assert log.status().term == term + 1
     assert await log.get("a") is None
-    found = await log.get("b")
-    assert found is not None
-    assert (found.value, found.version) == (b"2", FIRST + 1)
+    saved = await log.get("b")
+    assert saved is not None
+    assert (saved.value, saved.version) == (b"2", FIRST + 1)
     assert list(await log.snapshot()) == ["b"]
     await log.close()
 
@@ -154,9 +154,9 @@ async def test_an_entry_too_large_writes_nothing(tmp_path: Path) -> None:
 def test_scanning_random_prefixes_never_invents_entries() -> None:
     whole = b"".join(encode_entry(Entry(index, 1, Kind.COMMAND, b"v")) for index in range(1, 6))
     for cut in range(len(whole) + 1):
-        found = scan(whole[:cut])
-        assert [entry.index for entry in found.entries] == list(range(1, len(found.entries) + 1))
-        assert found.end <= cut
+        scanned = scan(whole[:cut])
+        assert [entry.index for entry in scanned.entries] == list(range(1, len(scanned.entries) + 1))
+        assert scanned.end <= cut
 
 
 @pytest.mark.parametrize("wreck", ["deleted", "zeroed"])

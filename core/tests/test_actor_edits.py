@@ -142,7 +142,7 @@ def test_changes_of_an_edit_apply_together_or_not_at_all(graph: Graph, net: Netw
     net.add("it", double)
     net.add("total", Total, run="thread")
     net.connect("it.out", "total.value")
-    found = results(graph, net, "total.out")
+    totals = results(graph, net, "total.out")
     between = Scale()
     feed(net, 1)
 
@@ -161,7 +161,7 @@ def test_changes_of_an_edit_apply_together_or_not_at_all(graph: Graph, net: Netw
     insert(Counted)
     feed(net, 1)
     assert net.drain()
-    assert found == [2, 4, 6, 8, 208]
+    assert totals == [2, 4, 6, 8, 208]
 
 
 @pytest.mark.covers("R30")
@@ -315,7 +315,7 @@ def test_no_event_takes_a_connection_of_an_edit_that_fails(graph: Graph, net: Ne
     net.add("total", Total)
     net.connect("it.out", "total.value")
     first = net.route("it.value")
-    found = results(graph, net, "total.out")
+    totals = results(graph, net, "total.out")
     net.start()
     with pytest.raises(OSError, match="in use"), net.edit():
         net.disconnect("it.out", "total.value")
@@ -323,7 +323,7 @@ def test_no_event_takes_a_connection_of_an_edit_that_fails(graph: Graph, net: Ne
         net.connect("it.out", "added.value")
         net.replace("total", Late, run=run)
     assert net.drain()
-    assert found == [2]
+    assert totals == [2]
 
 
 @pytest.mark.covers("R30")
@@ -401,12 +401,12 @@ def test_a_start_does_not_overwrite_a_newer_state(graph: Graph, net: Network) ->
 
     net.add("it", Wide)
     first = net.route("it.value")
-    found = results(graph, net, "it.out")
+    outputs = results(graph, net, "it.out")
     net.start()
     with pytest.raises(WiringError, match="state has changed"):
         net.replace("it", Late)
     feed(net, 1)
-    assert found == [1, 2]
+    assert outputs == [1, 2]
 
 
 @pytest.mark.parametrize("run", ["inline", "thread", "loop"])

@@ -112,10 +112,10 @@ def test_done_checks_its_arguments_and_keeps_no_references(net: Network) -> None
         done(tick, out=box)
 
     net.add("it", Calls(call))
-    found = results(net.graph, net, "it.out")
+    outputs = results(net.graph, net, "it.out")
     before = sys.getrefcount(box)
     feed(net, *range(20))
-    assert (sys.getrefcount(box), found) == (before, [box] * 20)
+    assert (sys.getrefcount(box), outputs) == (before, [box] * 20)
 
 
 @pytest.mark.covers("R14")
@@ -133,7 +133,7 @@ def test_results_of_a_process_are_settled_together_and_wait_for_no_later_tick(
     monkeypatch.setattr(LocalStep, "commit_all", count)
     monkeypatch.setattr(processes, "_BATCH_S", 60.0)
     net.add("it", Fragile, run="process", on_failure=Retry(backoff=0))
-    found = results(net.graph, net, "it.out")
+    outputs = results(net.graph, net, "it.out")
     sent = list[int]()
     net.start()
 
@@ -145,6 +145,6 @@ def test_results_of_a_process_are_settled_together_and_wait_for_no_later_tick(
     until(lambda: send(1, 1, 1, 1, 10, 1, 1, 1))
     assert net.drain()
     send(1, 1, 1000)
-    until(lambda: len(found) == len(sent) - 1)
-    assert found == [*accumulate(sent[:-1])]
+    until(lambda: len(outputs) == len(sent) - 1)
+    assert outputs == [*accumulate(sent[:-1])]
     net.close(timeout=0)

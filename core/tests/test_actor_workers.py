@@ -277,7 +277,7 @@ def test_a_tick_is_retried_after_growing_pauses_and_then_put_aside(
         return value
 
     net.add("it", check, on_failure=Retry(2, backoff=1.0))
-    found = results(graph, net, "it.out")
+    outputs = results(graph, net, "it.out")
     letters = results(graph, net, "it.dead_letters")
     net.start()
     first = graph.publish(net.route("it.value"), 1)
@@ -288,7 +288,7 @@ def test_a_tick_is_retried_after_growing_pauses_and_then_put_aside(
         (1.9, []),
         (0.1, ["failed", "dead_letter"]),
     ):
-        assert found == []
+        assert outputs == []
         clock.advance(seconds)
         graph.advance()
         assert kinds(net) == expected
@@ -299,7 +299,7 @@ def test_a_tick_is_retried_after_growing_pauses_and_then_put_aside(
     net.start()
     broken.clear()
     assert (net.redrive("it"), net.redrive("it")) == (1, 0)
-    assert found == [2, 1]
+    assert outputs == [2, 1]
 
 
 @HERE
@@ -540,7 +540,7 @@ def test_stopping_and_starting_under_load_loses_and_repeats_nothing(
     net.add("it", double, run=run)
     net.add("total", Total, run=run)
     net.connect("it.out", "total.value")
-    found = results(graph, net, "total.out")
+    totals = results(graph, net, "total.out")
     end = threading.Event()
     sent = list[int]()
 
@@ -556,12 +556,12 @@ def test_stopping_and_starting_under_load_loses_and_repeats_nothing(
     for round_ in range(8):
         net.close(drain=round_ % 2 == 0)
         net.start()
-        goal = len(found) + 5
-        until(lambda: len(found) >= goal)  # noqa: B023 - called at once
+        goal = len(totals) + 5
+        until(lambda: len(totals) >= goal)  # noqa: B023 - called at once
     end.set()
     producer.join()
     net.close(drain=True)
-    assert found == [*range(2, 2 * len(sent) + 1, 2)]
+    assert totals == [*range(2, 2 * len(sent) + 1, 2)]
 
 
 @pytest.mark.covers("R18")

@@ -499,11 +499,11 @@ def test_everything_is_sent_in_order_when_the_tick_is_complete(graph: Graph) -> 
 @pytest.mark.covers("R8")
 def test_a_tick_that_fails_sends_nothing_and_leaves_the_state(graph: Graph) -> None:
     net = started(graph, Sum)
-    found = results(graph, net, "it.out")
+    outputs = results(graph, net, "it.out")
     steps = results(graph, net, "it.steps")
     for value in (1, -1, -2, -3, -4, -5, 10):
         net.publish("it.value", value)
-    assert found == [1, 11]
+    assert outputs == [1, 11]
     assert steps == ["1", "11"]
     failed = [event for event in net.events(timeout=0) if event.kind == "failed"]
     assert [event.error.partition(" (")[0] for event in failed][:3] == [

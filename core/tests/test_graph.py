@@ -276,10 +276,10 @@ def test_a_batch_enters_another_graph_with_its_numbers_and_gaps_are_losses() -> 
         assert batch is not None
         inlet.push(batch.meta, batch.payload, producer=batch.producer, incarnation=batch.incarnation)
     assert inlet.expect(edge.producer, edge.incarnation, 4) == 1
-    (one,) = inlet.producers()
-    producer = one.producer
-    counters = one.counters
-    last = one.last
+    (producer_info,) = inlet.producers()
+    producer = producer_info.producer
+    counters = producer_info.counters
+    last = producer_info.last
     assert (producer, last) == (edge.producer, 4)
     assert (counters.offered, counters.delivered, counters.dropped) == (4, 2, {"link_loss": 2})
     assert counters.replayed == 1

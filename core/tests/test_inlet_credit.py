@@ -45,9 +45,9 @@ def test_a_batch_waits_for_the_credit_of_a_reader_that_holds_producers_up() -> N
     assert (inlet.held, inlet.credit) == (0, 4)
     counters = stream.counters
     assert (counters.offered, counters.delivered, counters.dropped, counters.unexplained) == (9, 9, {}, 0)
-    (one,) = inlet.producers()
-    told = one.counters
-    last = one.last
+    (producer_info,) = inlet.producers()
+    told = producer_info.counters
+    last = producer_info.last
     assert (told.delivered, last) == (9, 9)
 
 

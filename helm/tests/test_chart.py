@@ -180,11 +180,11 @@ def test_the_configuration_is_toml_and_a_change_of_it_rolls_the_pods(chart: Char
         pod = objects["StatefulSet", VOTERS]["spec"]["template"]["metadata"]["annotations"]
         return tomllib.loads(text), pod["checksum/config"]
 
-    (debug, one) = at("debug")
-    (error, other) = at("error")
+    debug, debug_checksum = at("debug")
+    error, error_checksum = at("error")
     assert debug == {"node": {"log_level": "debug", "log_format": "json"}}
     assert error["node"]["log_level"] == "error"
-    assert one != other
+    assert debug_checksum != error_checksum
 
 
 @pytest.mark.parametrize("name", SETS)

@@ -66,12 +66,12 @@ def settle(mesh: ContainerMesh, until: Until) -> dict[str, dict[str, Any]]:
     return dict(until(counted, "the hub to have counted the edge's last events"))
 
 
-def check_ledgers(mesh: ContainerMesh, found: dict[str, dict[str, Any]], lives: Iterable[str]) -> int:
+def check_ledgers(mesh: ContainerMesh, by_name: dict[str, dict[str, Any]], lives: Iterable[str]) -> int:
     """Compare the accounting of these incarnations with the ledgers. Returns how many events were lost."""
     lost = 0
     sent = published(mesh)
     for life in lives:
-        row = found[life]
+        row = by_name[life]
         got = received(mesh, life)
         assert got == sorted(set(got)), "out of order or twice"
         assert row["delivered"] == len(got)

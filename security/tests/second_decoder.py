@@ -577,7 +577,7 @@ def channel(case: dict[str, Any]) -> dict[str, Any]:
     need(len(raw) >= 48, "short")
     need(raw[3] == case["kind"], "kind")
     counter = int.from_bytes(raw[40:48])
-    seen = {0, *(int(one[80:96], 16) for one in case["before"])}
+    seen = {0, *(int(earlier[80:96], 16) for earlier in case["before"])}
     need(counter not in seen and counter > max(seen) - 1024, "replay")
     need(raw[24:40] == keys[64:], "tag")
     found = body(keys[:32], 48, case["subject"].encode())

@@ -19,12 +19,15 @@ ANSWERER = NodeKeys.generate()
 
 def pair(suite: int = 1, side: int = 0, **believed: bytes) -> tuple[Channel, Channel]:
     """Both sides of a channel. The answerer may believe something else about one party."""
-    one = KeyShare(0)
-    two = KeyShare(0)
-    parties = [Party(ASKER.node_pub, b"1" * 8, one.public), Party(ANSWERER.node_pub, b"2" * 8, two.public)]
-    asker = one.agree(CLUSTER, suite, *parties)
+    key_share = KeyShare(0)
+    other_share = KeyShare(0)
+    parties = [
+        Party(ASKER.node_pub, b"1" * 8, key_share.public),
+        Party(ANSWERER.node_pub, b"2" * 8, other_share.public),
+    ]
+    asker = key_share.agree(CLUSTER, suite, *parties)
     parties[side] = parties[side]._replace(**believed)
-    return asker, two.agree(CLUSTER, suite, *parties)
+    return asker, other_share.agree(CLUSTER, suite, *parties)
 
 
 def outcome(channel: Channel, request: bytes, subject: str = "s", now_ms: int = 1) -> bytes | str:

@@ -47,5 +47,5 @@ def test_an_explained_loss_fails_the_run_only_where_nothing_may_be_lost() -> Non
     ],
 )
 def test_each_fault_of_a_durable_route_is_found(relayed: list[tuple[int, int]], wrong: list[str]) -> None:
-    found = count_faults({7, 8}, [7, 8], [count << COUNT_SHIFT | number for count, number in relayed])
-    assert [name for name, count in found.items() if count] == wrong
+    faults = count_faults({7, 8}, [7, 8], [count << COUNT_SHIFT | number for count, number in relayed])
+    assert [name for name, count in faults.items() if count] == wrong

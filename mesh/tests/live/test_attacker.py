@@ -153,10 +153,10 @@ class Attacker:
 
     def reroute(self) -> tuple[str, bytes]:
         """A recorded frame on another route, class or site, its address tag made to fit half the time."""
-        one = self.rng.choice(self.frames())
-        here, there = (SECRET, OTHER) if SECRET.address in one.subject else (OTHER, SECRET)
-        subject = one.subject.replace(here.address, there.address)
-        data = one.data
+        picked = self.rng.choice(self.frames())
+        here, there = (SECRET, OTHER) if SECRET.address in picked.subject else (OTHER, SECRET)
+        subject = picked.subject.replace(here.address, there.address)
+        data = picked.data
         if self.rng.random() < 0.5:
             data = data[:8] + there.tag + data[16:]
         return subject.replace("s-local", "s-elsewhere") if self.rng.random() < 0.3 else subject, data
@@ -291,9 +291,9 @@ async def test_ten_thousand_attempts_read_nothing_and_change_nothing(mesh: Local
             counted = refused(hub, edge) - refused_before
             assert attacker.read() == 0, f"seed {seed}"
             assert all(
-                CANARY.encode() not in one.data
-                for one in attacker.frames()
-                if one.data[16:24] == parts_of(edge).me.identity.tag
+                CANARY.encode() not in captured.data
+                for captured in attacker.frames()
+                if captured.data[16:24] == parts_of(edge).me.identity.tag
             ), f"seed {seed}"
             assert delivered(hub) == sent, f"seed {seed}"
             assert state_of(hub) == before, f"seed {seed}"

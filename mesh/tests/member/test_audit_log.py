@@ -44,8 +44,8 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
                 await parts_of(outsider).requester.ask(
                     parts_of(outsider).trust.voters[0], AUDIT, AskAudit(), WAIT_S
                 )
-        found = await operator.query(AUDIT, AskAudit(count=500), node="hub")
-        report = read_audit([line.encode() for line in found.lines], bytes.fromhex(found.node_pub))
+        audit_page = await operator.query(AUDIT, AskAudit(count=500), node="hub")
+        report = read_audit([line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub))
         assert report.broken == ""
         assert report.signed_to == report.seq
         refused = [entry for entry in report.entries if not entry["allowed"]]
@@ -60,7 +60,7 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
         pass
     lines = [line for line in again.read_bytes().split(b"\n") if line]
     assert len(lines) >= before
-    assert read_audit(lines, bytes.fromhex(found.node_pub)).broken == ""
+    assert read_audit(lines, bytes.fromhex(audit_page.node_pub)).broken == ""
 
 
 async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) -> None:
@@ -78,8 +78,10 @@ async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) 
             await node.read(read).ready(WAIT_S)
         why = await panel.query(EXPLAIN, AskExplain(route=FLOW.text, action="OWN"), node="panel")
         assert why.decision == "denied"
-        found = await panel.query(AUDIT, AskAudit(count=500), node="panel")
-    entries = read_audit([line.encode() for line in found.lines], bytes.fromhex(found.node_pub)).entries
+        audit_page = await panel.query(AUDIT, AskAudit(count=500), node="panel")
+    entries = read_audit(
+        [line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub)
+    ).entries
     assert [entry for entry in entries if entry["action"] == "OWN" and not entry["allowed"]] == []
 
 
@@ -95,8 +97,10 @@ async def test_claims_and_lists_are_not_logged_as_refusals(mesh: LocalMesh) -> N
         ):
             assert not list(parts.trust.claims._granted(stranger, [RouteUse("w", unknown.text)]))
             assert not GrantedSight(parts.me, parts.trust, stranger).sees(Action.META_READ, unknown)
-        found = await edge.query(AUDIT, AskAudit(count=500), node="edge")
-    entries = read_audit([line.encode() for line in found.lines], bytes.fromhex(found.node_pub)).entries
+        audit_page = await edge.query(AUDIT, AskAudit(count=500), node="edge")
+    entries = read_audit(
+        [line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub)
+    ).entries
     assert [entry for entry in entries if entry["route"] == unknown.short] == []
 
 
@@ -109,8 +113,10 @@ async def test_a_query_that_failed_is_not_logged_as_refused(mesh: LocalMesh) -> 
         for name, error in (("busy", NoQuorum), ("unknown", ConfigError)):
             with pytest.raises(error):
                 await edge.query(raw_call(name), {}, node="hub")
-        found = await hub.query(AUDIT, AskAudit(count=500), node="hub")
-    entries = read_audit([line.encode() for line in found.lines], bytes.fromhex(found.node_pub)).entries
+        audit_page = await hub.query(AUDIT, AskAudit(count=500), node="hub")
+    entries = read_audit(
+        [line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub)
+    ).entries
     logged = {entry["action"]: (entry["allowed"], entry["because"]) for entry in entries}
     assert logged["ask busy"] == (True, "it failed: no majority") and not logged["ask ?"][0]
 

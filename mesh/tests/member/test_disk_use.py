@@ -33,17 +33,17 @@ from waiting import until
 def synced(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Where a thread with a running event loop waited for a disk."""
     real = os.fsync
-    found = list[str]()
+    written_paths = list[str]()
 
     def fsync(file: Any) -> None:
         with contextlib.suppress(RuntimeError):
             asyncio.get_running_loop()
             stack = traceback.extract_stack(limit=12)[:-1]
-            found.append(" < ".join(f"{Path(f.filename).name}:{f.lineno}" for f in reversed(stack)))
+            written_paths.append(" < ".join(f"{Path(f.filename).name}:{f.lineno}" for f in reversed(stack)))
         real(file)
 
     monkeypatch.setattr(os, "fsync", fsync)
-    return found
+    return written_paths
 
 
 async def shredded_and_revoked(mesh: LocalMesh, hub: Node, edge: Node) -> None:

@@ -50,7 +50,9 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
             return answer
 
         def states() -> list[str]:
-            changes = (Changes.verified(one, parts.trust.voters_by_tag) for one in records)
+            changes = (
+                Changes.verified(member_record, parts.trust.voters_by_tag) for member_record in records
+            )
             return [entry.state for one in changes for entry in one.entries.values()]
 
         scope = parts_of(panel).scope.child("subscriber")

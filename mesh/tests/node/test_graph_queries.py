@@ -61,11 +61,11 @@ async def test_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
             # Past the broker's fence, which would not even let the question through.
             handler = parts_of(edge).responder._served[GRAPH.name].handler
             try:
-                found = await handler(stranger, AskGraph(name, args))
+                answer = await handler(stranger, AskGraph(name, args))
             except MeshfoldError as error:
                 assert isinstance(error, GrantDenied | WiringError), name
             else:
-                assert found.rows == [], name
+                assert answer.rows == [], name
 
 
 @pytest.mark.covers("M102")
@@ -105,9 +105,9 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
         assert (await operator.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)).name == "hub"
         go_on.set()
         done, waiting = await asyncio.wait(asking, return_when=asyncio.FIRST_COMPLETED)
-        assert done and all(one.exception() is None for one in done)
-        for one in waiting:
-            one.cancel()
+        assert done and all(finished.exception() is None for finished in done)
+        for watch in waiting:
+            watch.cancel()
         await asyncio.gather(*waiting, return_exceptions=True)
         # Whoever was refused may ask again.
         assert await edge.query(raw_call("stand"), {}, node="hub", timeout=WAIT_S) == {}
@@ -131,5 +131,5 @@ async def test_status_asks_the_others_again_if_a_node_does_not_answer(mesh: Loca
         await until(lambda: parts_of(hub).trust.directory.alive(parts_of(edge).me.identity.tag))
         parts_of(hub).responder.serve(REPORT, answer)
         parts_of(edge).responder.serve(REPORT, fail)
-        found = await operator.inspector.reports()
-        assert found.answers["hub"].host == "later" and found.silent[0].startswith("edge")
+        everyone = await operator.inspector.reports()
+        assert everyone.answers["hub"].host == "later" and everyone.silent[0].startswith("edge")

@@ -113,13 +113,15 @@ class Placed:
 
     def results(self, port: str) -> list[Any]:
         net = self.net_of(port)
-        found = list[Any]()
+        values = list[Any]()
         self.observers.enter_context(
             net.graph.observe(
-                net.route(f"{self.name}.{port}"), lambda event: found.append(event.value), replay_latest=False
+                net.route(f"{self.name}.{port}"),
+                lambda event: values.append(event.value),
+                replay_latest=False,
             )
         )
-        return found
+        return values
 
     def close(self) -> None:
         for net in self.nets:
@@ -184,18 +186,18 @@ def test_each_node_runs_its_part_and_lineage_crosses(nodes: Nodes, flow: FlowPol
 @pytest.mark.covers("R45")
 def test_a_reader_that_comes_late_stops_or_is_replaced_misses_and_repeats_nothing(nodes: Nodes) -> None:
     with closing(Placed(nodes, "late", chain())) as placed:
-        found = placed.results("b.out")
+        outputs = placed.results("b.out")
         (writer, reader) = placed.nets
         writer.start()
         for turn in range(4):
             placed.publish("a.in", *range(turn * 200, turn * 200 + 200))
             reader.start()
-            eventually(lambda: len(found) > turn * 200)  # noqa: B023 - it is called at once
+            eventually(lambda: len(outputs) > turn * 200)  # noqa: B023 - it is called at once
             reader.replace("late", chain())
             reader.close(drain=turn % 2 == 0)
         reader.start()
-        eventually(lambda: len(found) >= 800)
-        assert found == [(number, number) for number in range(800)]
+        eventually(lambda: len(outputs) >= 800)
+        assert outputs == [(number, number) for number in range(800)]
 
 
 @pytest.mark.covers("R45")
@@ -231,7 +233,7 @@ def test_a_slow_or_absent_reader_holds_up_a_sender_on_another_node(nodes: Nodes)
     with closing(Placed(nodes, "slow", chain(), capacity=8)) as placed:
         writer, reader = placed.nets
         sent = placed.results("a.out")
-        found = placed.results("b.out")
+        outputs = placed.results("b.out")
         placed.publish("a.in", *range(100))
         writer.start()
         with reader.graph.stream(reader.route("slow.b.in"), capacity=5, overflow="block"):
@@ -243,7 +245,7 @@ def test_a_slow_or_absent_reader_holds_up_a_sender_on_another_node(nodes: Nodes)
                     (row.capacity, row.available) for row in writer.graph.flow.credit() if row.name == "desk"
                 ] == [(8, 0)]
                 reader.start()
-        eventually(lambda: found == [(number, number) for number in range(100)], found)
+        eventually(lambda: outputs == [(number, number) for number in range(100)], outputs)
 
 
 @pytest.mark.covers("R15")

@@ -120,9 +120,9 @@ async def test_a_voter_that_restarts_asks_for_whole_heartbeats(mesh: LocalMesh) 
 
 @pytest.mark.parametrize("count", [5, pytest.param(50, marks=pytest.mark.slow)])
 async def test_the_traffic_of_an_idle_node_does_not_grow_with_the_mesh(mesh: LocalMesh, count: int) -> None:
-    found = await simulate(mesh, count, 20)
-    assert (found["alive"], found["hear_the_voter"], found["rejected"]) == (count, count - 1, 0)
-    assert found["bytes_per_node_s"] < 1500
+    figures = await simulate(mesh, count, 20)
+    assert (figures["alive"], figures["hear_the_voter"], figures["rejected"]) == (count, count - 1, 0)
+    assert figures["bytes_per_node_s"] < 1500
 
 
 async def test_a_broker_cannot_fill_the_memory_with_heartbeats_on_invented_subjects(

@@ -58,7 +58,7 @@ async def test_a_grant_for_a_stated_time_ends_at_that_time_at_a_voter_too(mesh: 
         lent = signed(mesh, "hub", SECRET.address)
         await operator.query(GRANT_ISSUE, IssueGrant(lent.raw), node="hub")
         answer = await parts_of(hub).presence.credentials._ask_keys(WAIT_S)
-        assert set(answer.grants) == {one.raw for one in (*held, lent)}
+        assert set(answer.grants) == {kept_grant.raw for kept_grant in (*held, lent)}
         # And it is revoked alone.
         again = signed(mesh, "hub", SECRET.address)
         await operator.query(GRANT_ISSUE, IssueGrant(again.raw), node="hub")

@@ -159,7 +159,7 @@ async def test_members_are_found_while_the_leading_voter_has_a_wrong_clock(
             async with Node("edge", three.context, quiet=True) as asker:
                 await asker.control_log.get("app/edge/led")
                 assert edge.name in [
-                    one.name for one in (await parts_of(asker).presence.discovery.everyone()).living
+                    member.name for member in (await parts_of(asker).presence.discovery.everyone()).living
                 ]
     finally:
         await voters.stop(*list(voters.nodes))
@@ -195,7 +195,9 @@ async def test_a_node_that_is_not_heard_for_its_clock_is_not_called_silent(
         ):
             set_clock(edge, off_s)
             await until(lambda: not parts_of(hub).trust.directory.alive(parts_of(edge).me.identity.tag))
-            await until(lambda: any(f"the clock of edge is {told}" in one.text for one in watch.problems()))  # noqa: B023
+            await until(
+                lambda: any(f"the clock of edge is {told}" in problem.text for problem in watch.problems())
+            )  # noqa: B023
             assert await told_by(hub) == [problem.line for problem in watch.problems()]
             set_clock(edge, 0)
             await until(
@@ -215,9 +217,9 @@ async def test_the_only_voter_learns_from_its_members_that_its_own_clock_is_wron
         set_clock(hub, 10 * DAY_S)
         told = "the clock of hub is 864000 s ahead of the other nodes'"
         await until(lambda: told in parts_of(hub).presence.clock_check.problem())
-        assert [one for one in await told_by(hub) if "silent" in one or "the clock of" in one] == [
-            parts_of(hub).presence.clock_check.problem()
-        ]
+        assert [
+            problem for problem in await told_by(hub) if "silent" in problem or "the clock of" in problem
+        ] == [parts_of(hub).presence.clock_check.problem()]
         # A member is not told to follow a clock that is known to be wrong.
         await parts_of(other).presence.clock_check.compare()
         assert parts_of(other).presence.clock_check.problem() == ""
@@ -237,8 +239,8 @@ async def test_the_only_voter_learns_from_its_members_that_its_own_clock_is_wron
 def test_doctor_warns_of_a_clock_and_fails_before_frames_are_refused(
     off_s: int, ok: bool, warn: bool
 ) -> None:
-    found = dataclasses.replace(NOBODY_ANSWERS, clock_offsets={"hub": off_s * 1000})
-    row = clock_check(found)
+    state = dataclasses.replace(NOBODY_ANSWERS, clock_offsets={"hub": off_s * 1000})
+    row = clock_check(state)
     assert (row.ok, row.warn) == (ok, warn)
     assert (offset_text(off_s * 1000) in row.detail) == (abs(off_s) > 5)
 

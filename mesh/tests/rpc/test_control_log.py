@@ -181,8 +181,8 @@ async def test_one_node_cannot_take_the_room_of_others_and_an_administrator_make
         await hub.control_log.put("app/hub/a", bytes(900))
         with pytest.raises(GrantDenied):
             await edge.control_log.delete("app/hub/a")
-        found = await parts_of(operator).voter_client.ask(LOG_USAGE, NOTHING, WAIT_S)
-        assert found.owners == [OwnerUsage(name, 910 - (name == "hub"), keys=1) for name in ("edge", "hub")]
+        usage = await parts_of(operator).voter_client.ask(LOG_USAGE, NOTHING, WAIT_S)
+        assert usage.owners == [OwnerUsage(name, 910 - (name == "hub"), keys=1) for name in ("edge", "hub")]
         with pytest.raises(GrantDenied, match="KEY_ADMIN"):
             await parts_of(edge).voter_client.ask_once(LOG_USAGE, NOTHING, WAIT_S)
         await operator.control_log.delete("app/edge/a")

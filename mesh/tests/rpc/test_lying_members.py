@@ -46,7 +46,7 @@ async def test_a_grant_goes_to_the_key_that_joined_under_the_name_and_not_to_who
         listed = (await command(mesh, "grant", "ls", "--json")).document["grants"]
         assert [row["subject"] for row in listed if row["id"] == done.document["id"]] == ["gate"]
         assert bytes.fromhex(done.document["id"]) not in {
-            one.hash for one in parts_of(hub).trust.book.grants_of(parts_of(intruder).me.identity.tag)
+            grant.hash for grant in parts_of(hub).trust.book.grants_of(parts_of(intruder).me.identity.tag)
         }
 
 

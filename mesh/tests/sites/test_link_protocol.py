@@ -302,7 +302,7 @@ def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
             sim.step()
         sim.step(100)
         sim.settle()
-        numbers = [sim.a.published["x"].index(one) for one in sim.b.stored["x"]]
+        numbers = [sim.a.published["x"].index(parcel) for parcel in sim.b.stored["x"]]
         incomplete = set[int]()
         assert numbers != sorted(numbers) == list(range(200))
         for run, chunk in (divmod(number, 5) for number in numbers):
@@ -346,7 +346,7 @@ def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
                     ours.id, asked, rng.choice((mark(), ours.floor, ours.head)), number(), early, number()
                 ),
             )
-            lies: list[Message] = [Signed(tunnel.sign(encode(one))) for one in statements]
+            lies: list[Message] = [Signed(tunnel.sign(encode(statement))) for statement in statements]
             lies += [Data(theirs, number(), Parcel(1, b"", b"?"), (number(), number())) for _ in range(4)]
             for lie in lies:
                 victim.endpoint.receive(tunnel.seal(encode(Packet(lie))), sim.now)

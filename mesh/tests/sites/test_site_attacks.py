@@ -38,7 +38,7 @@ MIRROR = mirror_of(COUNTS.addr, "oslo")
 
 async def learned(spy: Node, event: str) -> set[str]:
     """Return the queries with which a node learns anything about an event from the node `edge`."""
-    found = set[str]()
+    revealing = set[str]()
     queries: list[tuple[str, Call[Any, Any], object, str]] = [
         ("latest", LATEST, AskLatest(COUNTS.text), event),
         ("replay", GRAPH, AskGraph("replay", {"route": COUNTS.text}), event),
@@ -48,13 +48,13 @@ async def learned(spy: Node, event: str) -> set[str]:
     for command, call, request, sign in queries:
         with contextlib.suppress(GrantDenied, WiringError):
             if sign in str(await spy.query(call, request, node="edge", timeout=WAIT_S)):
-                found.add(command)
+                revealing.add(command)
     retained = await spy.query(
         RETAINED, RetainedQuery([WantedRoute(COUNTS.address, "d")]), node="edge", timeout=WAIT_S
     )
     if retained.routes[0].parts:
-        found.add("retained")
-    return found
+        revealing.add("retained")
+    return revealing
 
 
 async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revoking_it_ends_that(
@@ -98,7 +98,9 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
             assert values(got) == [SECRET]
 
         parts = parts_of(receiving)
-        (owning,) = (one for one in parts.me.grants.values() if one.capabilities[0].actions is Action.OWN)
+        (owning,) = (
+            grant for grant in parts.me.grants.values() if grant.capabilities[0].actions is Action.OWN
+        )
         await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         await eventually(
             lambda: not parts.trust.book.decide(parts.me.identity.tag, Action.OWN, MIRROR.addr).allowed
@@ -144,10 +146,10 @@ async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_
             with contextlib.suppress(MeshfoldError):
                 assert not (await edge.query(SITE_WHY, AskWhy(event=event.id), node="link-bergen")).route
         lies.append(json.dumps(tree).encode())
-        found = unknown_event(event.id)
-        while not found.route:
-            found = await edge.query(SITE_WHY, AskWhy(event=event.id), node="link-bergen", timeout=WAIT_S)
-        assert found.node == "edge@bodo@bergen"
+        cause = unknown_event(event.id)
+        while not cause.route:
+            cause = await edge.query(SITE_WHY, AskWhy(event=event.id), node="link-bergen", timeout=WAIT_S)
+        assert cause.node == "edge@bodo@bergen"
         await store(edge, shared, [2])
         await shared.reached("replicated", WAIT_S)
 

@@ -237,9 +237,13 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
     losses = list[int]()
     check = LaneImporter.check
 
-    def once_in_each_interval(importer: LaneImporter, asked: list[tuple[int, bytes]], found: Checked) -> None:
-        check(importer, asked, found)
-        losses.append(importer._journal.totals.refills + (importer._lane.place != found.generation.encode()))
+    def once_in_each_interval(
+        importer: LaneImporter, asked: list[tuple[int, bytes]], checked: Checked
+    ) -> None:
+        check(importer, asked, checked)
+        losses.append(
+            importer._journal.totals.refills + (importer._lane.place != checked.generation.encode())
+        )
 
     def stored(refills: int) -> bool:
         with open_journal(folder_of(bergen, oslo).journal) as journal:
@@ -368,5 +372,9 @@ async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attemp
         assert sites.status(folder_of(*meshes)).rejected
         files = [path.read_bytes() for mesh in meshes for path in mesh.state_dir.glob("server/**/*.blk")]
         known = b"".join((*files, *(one.data for some in seen for one in some)))
-        keys = [parts_of(edge).sealing.keyring.key_for(one, BLOBS.addr)[0] for edge in edges for one in "md"]
+        keys = [
+            parts_of(edge).sealing.keyring.key_for(key_class, BLOBS.addr)[0]
+            for edge in edges
+            for key_class in "md"
+        ]
         assert files and not any(secret in known for secret in (MARKER, *keys))

@@ -215,7 +215,9 @@ async def test_a_revoked_grant_also_stops_what_waits_in_the_journal(tmp_path: Pa
         await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
         await eventually(lambda: any(row.backlog for row in sites.status(folder_of(oslo, bergen)).routes))
         parts = parts_of(link)
-        (held,) = (one for one in parts.me.grants.values() if one.capabilities[0].pattern == COUNTS.address)
+        (held,) = (
+            grant for grant in parts.me.grants.values() if grant.capabilities[0].pattern == COUNTS.address
+        )
         async with oslo.node("operator") as operator:
             await operator.query(GRANT_REVOKE, RevokeGrant(held.hash.hex()), node="hub", timeout=WAIT_S)
         await eventually(
@@ -255,7 +257,7 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
         async with meshes[0].node("edge") as edge:
             await store(edge, edge.share(BLOBS, contract="at_least_once"), [b"last"])
         await arrivals(meshes[1], 1, BLOBS)
-        assert {row.route for one in ends for row in sites.status(folder_of(*one)).routes} == {
+        assert {row.route for end in ends for row in sites.status(folder_of(*end)).routes} == {
             COUNTS.text,
             BLOBS.text,
         }
@@ -393,7 +395,9 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
         assert sorted(values(await arrivals(bergen, 2))) == [1, 2]
         assert {path[2] for _, path, _ in parts_of(sending).sealing.keyring.held()} == {"link-bergen"}
         on_disk = b"".join(path.read_bytes() for path in oslo.state_dir.parent.glob("*/links/*/*"))
-        assert not any(parts_of(edge).sealing.keyring.key_for(one, COUNTS.addr)[0] in on_disk for one in "md")
+        assert not any(
+            parts_of(edge).sealing.keyring.key_for(key_class, COUNTS.addr)[0] in on_disk for key_class in "md"
+        )
         with pytest.raises(WiringError, match="no route"):
             await sending.query(
                 GRAPH, AskGraph("replay", {"route": COUNTS.text}), node="edge", timeout=WAIT_S
@@ -460,7 +464,7 @@ async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: P
             await store(edge, shared, [number])
 
         def arrived() -> list[int]:
-            rows = (row for one in folders for row in sites.status(one).routes)
+            rows = (row for folder in folders for row in sites.status(folder).routes)
             return [row.delivered for row in rows if row.direction == "in"]
 
         # Once into the ring, and once in each direction of its links.
@@ -501,7 +505,7 @@ async def test_why_and_traces_cross_a_link_as_far_as_its_routes_go(tmp_path: Pat
             pass
         (cause,) = sent.causes
         assert (cause.event, cause.node, sent.node) == (unsent.id, "edge@oslo", "edge@oslo")
-        assert {one.event: one.route for one in cause.causes} == {
+        assert {parent.event: parent.route for parent in cause.causes} == {
             secret.id: None,
             order.id: order.route.text,
         }

@@ -13,7 +13,7 @@ from waiting import until
 
 def rotations(voter: Node) -> list[tuple[tuple[str, ...], int]]:
     """Path and epoch of each rotation in the policy."""
-    return [(one.path, one.epoch) for one in control_of(voter).policy_store.record.epochs.raises]
+    return [(raised.path, raised.epoch) for raised in control_of(voter).policy_store.record.epochs.raises]
 
 
 async def ended(voter: Node, *grants: Grant) -> None:

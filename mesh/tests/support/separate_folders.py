@@ -82,7 +82,7 @@ class Machines(RunningNodes):
 
     def voters_at(self, name: str) -> set[str]:
         """The names of the voters that a node knows."""
-        return {one.name for one in parts_of(self.nodes[name]).trust.voters}
+        return {voter.name for voter in parts_of(self.nodes[name]).trust.voters}
 
 
 @contextlib.asynccontextmanager

@@ -48,9 +48,9 @@ class RunningNodes(ABC):
 
     def control(self, name: str) -> Control:
         """A voter's side."""
-        found = parts_of(self.nodes[name]).voter.control
-        assert found is not None
-        return found
+        control = parts_of(self.nodes[name]).voter.control
+        assert control is not None
+        return control
 
     async def leader(self) -> str:
         """Who leads, as it proves by a read."""

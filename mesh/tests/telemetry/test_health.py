@@ -116,36 +116,39 @@ def samples(text: bytes) -> dict[tuple[str, frozenset[str]], float]:
 
 
 def test_metrics_have_every_figure_under_its_labels() -> None:
-    found = samples(render([well(spans={"failed": 1})]))
-    assert found["meshfold_problems", frozenset({"hub", "warning", "spans"})] == 1
-    assert found["meshfold_problems", frozenset({"hub", "error", "node"})] == 0
-    assert found["meshfold_route_messages_total", frozenset({"hub", "edge/thermal/raw", "in"})] == 7
+    metrics = samples(render([well(spans={"failed": 1})]))
+    assert metrics["meshfold_problems", frozenset({"hub", "warning", "spans"})] == 1
+    assert metrics["meshfold_problems", frozenset({"hub", "error", "node"})] == 0
+    assert metrics["meshfold_route_messages_total", frozenset({"hub", "edge/thermal/raw", "in"})] == 7
     assert (
-        found["meshfold_route_dropped_total", frozenset({"hub", "edge/thermal/raw", "in", "link_loss"})] == 3
+        metrics["meshfold_route_dropped_total", frozenset({"hub", "edge/thermal/raw", "in", "link_loss"})]
+        == 3
     )
-    assert found["meshfold_rejected_total", frozenset({"hub", "sig"})] == 4
-    assert found["meshfold_queue_depth", frozenset({"hub", "edge/thermal/raw", "stream"})] == 5
+    assert metrics["meshfold_rejected_total", frozenset({"hub", "sig"})] == 4
+    assert metrics["meshfold_queue_depth", frozenset({"hub", "edge/thermal/raw", "stream"})] == 5
     assert (
-        found[
+        metrics[
             "meshfold_queue_dropped_total",
             frozenset({"hub", "edge/thermal/raw", "stream", "overflow_oldest"}),
         ]
         == 9
     )
-    assert found["meshfold_bridge_state", frozenset({"hub", "edge/thermal/raw", "in", "ready"})] == 1
-    assert found["meshfold_heartbeat_age_seconds", frozenset({"hub", "edge"})] == 0.2
-    assert found["meshfold_telemetry_spans_total", frozenset({"hub", "failed"})] == 1
-    assert found["meshfold_bridge_latency_seconds_count", frozenset({"hub", "edge/thermal/raw"})] == 7
-    assert found["meshfold_bridge_latency_seconds_bucket", frozenset({"hub", "edge/thermal/raw", "1.0"})] == 6
-    assert found["meshfold_bridge_latency_seconds_sum", frozenset({"hub", "edge/thermal/raw"})] == 2.5
-    assert found["meshfold_consensus_is_leader", frozenset({"hub", "control"})] == 1
-    assert found["meshfold_grant_denials_total", frozenset({"hub"})] == 1
+    assert metrics["meshfold_bridge_state", frozenset({"hub", "edge/thermal/raw", "in", "ready"})] == 1
+    assert metrics["meshfold_heartbeat_age_seconds", frozenset({"hub", "edge"})] == 0.2
+    assert metrics["meshfold_telemetry_spans_total", frozenset({"hub", "failed"})] == 1
+    assert metrics["meshfold_bridge_latency_seconds_count", frozenset({"hub", "edge/thermal/raw"})] == 7
+    assert (
+        metrics["meshfold_bridge_latency_seconds_bucket", frozenset({"hub", "edge/thermal/raw", "1.0"})] == 6
+    )
+    assert metrics["meshfold_bridge_latency_seconds_sum", frozenset({"hub", "edge/thermal/raw"})] == 2.5
+    assert metrics["meshfold_consensus_is_leader", frozenset({"hub", "control"})] == 1
+    assert metrics["meshfold_grant_denials_total", frozenset({"hub"})] == 1
 
 
 def test_counters_of_losses_start_at_zero() -> None:
-    found = samples(render([with_bridges(replace(BRIDGE, dropped={}), rejected={})]))
-    assert found["meshfold_route_dropped_total", frozenset({"hub", RAW.text, "in", "link_loss"})] == 0
-    assert found["meshfold_rejected_total", frozenset({"hub", "sig"})] == 0
+    metrics = samples(render([with_bridges(replace(BRIDGE, dropped={}), rejected={})]))
+    assert metrics["meshfold_route_dropped_total", frozenset({"hub", RAW.text, "in", "link_loss"})] == 0
+    assert metrics["meshfold_rejected_total", frozenset({"hub", "sig"})] == 0
 
 
 def test_openmetrics_links_a_route_to_a_trace() -> None:
@@ -164,17 +167,17 @@ def test_the_guide_names_every_metric_and_no_other() -> None:
 
 def test_routes_beyond_the_bound_stand_together() -> None:
     many = [replace(BRIDGE, route=f"edge/thermal/r{number:04}") for number in range(SERIES_MAX + 20)]
-    found = samples(render([with_bridges(*many)]))
-    messages = {key: value for key, value in found.items() if key[0] == "meshfold_route_messages_total"}
+    metrics = samples(render([with_bridges(*many)]))
+    messages = {key: value for key, value in metrics.items() if key[0] == "meshfold_route_messages_total"}
     assert len(messages) == SERIES_MAX + 1
     assert messages["meshfold_route_messages_total", frozenset({"hub", "other", "in"})] == 20 * 7
     assert sum(messages.values()) == (SERIES_MAX + 20) * 7
 
 
 def test_metrics_of_several_nodes_stand_side_by_side() -> None:
-    found = samples(render([WELL, well("edge", denials=5)]))
-    assert found["meshfold_grant_denials_total", frozenset({"edge"})] == 5
-    assert found["meshfold_grant_denials_total", frozenset({"hub"})] == 1
+    metrics = samples(render([WELL, well("edge", denials=5)]))
+    assert metrics["meshfold_grant_denials_total", frozenset({"edge"})] == 5
+    assert metrics["meshfold_grant_denials_total", frozenset({"hub"})] == 1
 
 
 @pytest.fixture

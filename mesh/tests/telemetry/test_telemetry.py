@@ -132,9 +132,9 @@ async def test_inputs_of_two_traces_are_links_of_a_new_one(mesh: LocalMesh, sink
         await joined(mesh, hub, edge, RAW, OTHER)
         edge.graph.publish(RAW, 1.0)
         edge.graph.publish(OTHER, 2.0)
-        one = await until_latest(hub, RAW)
+        arrived = await until_latest(hub, RAW)
         two = await until_latest(hub, OTHER)
-        both = hub.graph.publish(MEAN, 1.5, parents=(one, two))
+        both = hub.graph.publish(MEAN, 1.5, parents=(arrived, two))
         spans = await waited(
             sink,
             "hub process edge/thermal/raw",
@@ -175,16 +175,16 @@ async def test_the_trace_of_an_event_can_be_asked_for_without_a_receiver(
         event = edge.graph.publish(RAW, 1.0)
         await until_latest(hub, RAW)
         async with asyncio.timeout(WAIT_S):
-            found = NO_TRACE
-            while not found.spans:
-                found = await edge.query(TRACE, AskTrace(event=event.id), node="hub")
+            trace = NO_TRACE
+            while not trace.spans:
+                trace = await edge.query(TRACE, AskTrace(event=event.id), node="hub")
         by_trace = await edge.query(TRACE, AskTrace(trace=event.trace.hex()), node="edge")
         with pytest.raises(GrantDenied):
             async with mesh.node("outsider") as outsider:
                 await outsider.query(TRACE, AskTrace(event=event.id), node="hub")
-    assert found.trace_id == by_trace.trace_id == event.trace.hex()
-    assert [(span.service, span.kind) for span in found.spans] == [("hub", "CONSUMER")]
-    assert found.spans[0].parent == by_trace.spans[0].span_id
+    assert trace.trace_id == by_trace.trace_id == event.trace.hex()
+    assert [(span.service, span.kind) for span in trace.spans] == [("hub", "CONSUMER")]
+    assert trace.spans[0].parent == by_trace.spans[0].span_id
 
 
 async def test_without_a_variable_nothing_is_sampled(mesh: LocalMesh) -> None:

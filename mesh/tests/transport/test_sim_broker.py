@@ -15,14 +15,14 @@ MESSAGES = 400
 async def run(seed: int, faults: SimFaults) -> tuple[list[int], SimBroker]:
     """Send numbered messages through a faulty broker; what arrived, in order."""
     broker = SimBroker(seed, faults=faults)
-    one = broker.client("one")
-    two = broker.client("two")
-    await one.connect()
-    await two.connect()
+    first = broker.client("one")
+    second = broker.client("two")
+    await first.connect()
+    await second.connect()
     got: list[int] = []
-    await two.subscribe("t", lambda message: got.append(int(message.data)))
+    await second.subscribe("t", lambda message: got.append(int(message.data)))
     for number in range(MESSAGES):
-        await one.publish("t", str(number).encode())
+        await first.publish("t", str(number).encode())
     await broker.settle()
     return got, broker
 
@@ -58,19 +58,19 @@ async def test_the_same_seed_gives_the_same_transcript_and_another_does_not(seed
 
 async def test_a_cut_client_keeps_what_it_publishes_and_hears_nothing_until_healed() -> None:
     broker = SimBroker(1)
-    one = broker.client("one")
-    two = broker.client("two")
-    await one.connect()
-    await two.connect()
+    first = broker.client("one")
+    second = broker.client("two")
+    await first.connect()
+    await second.connect()
     got: list[bytes] = []
-    await two.subscribe("t", lambda message: got.append(message.data))
-    broker.cut(two)
-    await one.publish("t", b"lost on the way")
-    broker.cut(one)
-    await one.publish("t", b"kept")
-    broker.heal(two)
+    await second.subscribe("t", lambda message: got.append(message.data))
+    broker.cut(second)
+    await first.publish("t", b"lost on the way")
+    broker.cut(first)
+    await first.publish("t", b"kept")
+    broker.heal(second)
     assert got == []
-    broker.heal(one)
+    broker.heal(first)
     await broker.settle()
     assert got == [b"kept"]
 

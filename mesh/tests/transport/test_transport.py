@@ -29,21 +29,21 @@ async def connected(broker: Broker, name: str, permissions: Permissions = OPEN) 
 
 
 async def test_messages_arrive_in_order_with_subject_reply_and_headers(broker: Broker) -> None:
-    one = await connected(broker, "one")
-    two = await connected(broker, "two")
+    first = await connected(broker, "one")
+    second = await connected(broker, "two")
     queue: asyncio.Queue[Message] = asyncio.Queue()
-    await two.subscribe("t.>", queue.put_nowait)
+    await second.subscribe("t.>", queue.put_nowait)
     for number in range(100):
-        await one.publish(f"t.{number}", str(number).encode())
+        await first.publish(f"t.{number}", str(number).encode())
     got = [await arrived(queue) for _ in range(100)]
     assert [(message.subject, message.data) for message in got] == [
         (f"t.{number}", str(number).encode()) for number in range(100)
     ]
-    await one.publish("t.h", b"", reply="back", headers={"Mf-Key": "value: with, all"})
+    await first.publish("t.h", b"", reply="back", headers={"Mf-Key": "value: with, all"})
     message = await arrived(queue)
     assert (message.reply, message.headers) == ("back", {"Mf-Key": "value: with, all"})
-    await one.close()
-    await two.close()
+    await first.close()
+    await second.close()
 
 
 async def test_a_wildcard_takes_one_token_and_a_tail_the_rest(broker: Broker) -> None:
@@ -231,22 +231,22 @@ async def test_a_restarted_broker_is_found_again_with_every_subscription(broker:
 
 
 async def test_what_was_published_before_close_arrives_and_close_is_final(broker: Broker) -> None:
-    one = await connected(broker, "one")
-    two = await connected(broker, "two")
+    first = await connected(broker, "one")
+    second = await connected(broker, "two")
     queue: asyncio.Queue[Message] = asyncio.Queue()
-    await two.subscribe("t", queue.put_nowait)
+    await second.subscribe("t", queue.put_nowait)
     for number in range(50):
-        await one.publish("t", str(number).encode())
-    await one.close()
-    await one.close()
+        await first.publish("t", str(number).encode())
+    await first.close()
+    await first.close()
     assert [(await arrived(queue)).data for _ in range(50)] == [str(n).encode() for n in range(50)]
-    assert not one.connected
+    assert not first.connected
     for call in (
-        one.publish("t", b""),
-        one.subscribe("t", queue.put_nowait),
-        one.request("t", b"", timeout_s=WAIT_S),
-        one.barrier(),
+        first.publish("t", b""),
+        first.subscribe("t", queue.put_nowait),
+        first.request("t", b"", timeout_s=WAIT_S),
+        first.barrier(),
     ):
         with pytest.raises(TransportClosed):
             await call
-    await two.close()
+    await second.close()

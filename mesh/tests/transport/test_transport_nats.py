@@ -102,10 +102,10 @@ async def test_messages_of_several_subscriptions_are_handled_in_the_order_of_the
     broker: NatsBroker,
 ) -> None:
     """A tally on one subject speaks of frames on another: they stand before it on the wire."""
-    one = broker.client("one", OPEN)
-    two = broker.client("two", OPEN)
-    await one.connect()
-    await two.connect()
+    first = broker.client("one", OPEN)
+    second = broker.client("two", OPEN)
+    await first.connect()
+    await second.connect()
     handled: list[bytes] = []
     found: asyncio.Queue[tuple[int, int]] = asyncio.Queue()
 
@@ -114,17 +114,17 @@ async def test_messages_of_several_subscriptions_are_handled_in_the_order_of_the
         if message.data:
             frames.behind(lambda: found.put_nowait((before, len(handled))))
 
-    await two.subscribe("mark", at_the_mark)
-    frames = await two.subscribe("frame", lambda message: handled.append(message.data))
+    await second.subscribe("mark", at_the_mark)
+    frames = await second.subscribe("frame", lambda message: handled.append(message.data))
     for round_ in range(1, 21):
-        await one.publish("mark", b"")
+        await first.publish("mark", b"")
         for _ in range(20):
-            await one.publish("frame", b"x")
-        await one.publish("mark", b"now")
+            await first.publish("frame", b"x")
+        await first.publish("mark", b"now")
         at_once, behind = await asyncio.wait_for(found.get(), 30)
         assert at_once == behind == 20 * round_
-    await one.close()
-    await two.close()
+    await first.close()
+    await second.close()
 
 
 async def test_a_login_that_ends_is_renewed_without_losing_or_doubling_a_message(broker: NatsBroker) -> None:

@@ -234,8 +234,8 @@ async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) 
             assert (await edge.query(ROWS, AskRows(("routes",)), node="hub")).routes
         hub.graph.publish(SECRET, 7)
         async with asyncio.timeout(WAIT_S):
-            found = await asyncio.gather(*watches)
-        assert all(isinstance(row := page.rows[0], EventRow) and row.event["value"] == 7 for page in found)
+            answers = await asyncio.gather(*watches)
+        assert all(isinstance(row := page.rows[0], EventRow) and row.event["value"] == 7 for page in answers)
 
 
 async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_path: Path) -> None:

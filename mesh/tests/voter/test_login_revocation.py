@@ -279,7 +279,7 @@ async def test_a_spared_login_is_refused_after_its_moment_even_where_no_server_t
             broken.setattr(revoker, "_push", nobody)
             await operator.query(GRANT_REVOKE, RevokeGrant(first), node="hub")
             await until(
-                lambda: any("logins not revoked" in one for one in parts_of(hub).records.problems.lines())
+                lambda: any("logins not revoked" in line for line in parts_of(hub).records.problems.lines())
             )
         assert refused_by(authority_of(mesh), folder.keys.login_pub) > 0
         # When a server is back it is told.

@@ -142,7 +142,7 @@ async def test_the_server_lets_only_voters_speak_there_and_only_the_voter_listen
     for node in (attack.member, attack.voter):
         for subject in (attack.subject, subjects.every("r"), f"{subjects.root}.r.*.*"):
             with pytest.raises(GrantDenied):
-                await parts_of(node).connection.transport.subscribe(subject, lambda found: None)
+                await parts_of(node).connection.transport.subscribe(subject, lambda message: None)
     before = dict(attack.rejected)
     refusals = parts_of(attack.member).records.refusals.recent
     count = len(refusals)

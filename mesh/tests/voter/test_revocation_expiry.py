@@ -30,7 +30,7 @@ async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: L
         store = control_of(hub).policy_store
         assert store.record.revoked == {grant.hash for grant in grants}
         now_ms = parts_of(hub).me.clock.now_ms()
-        ends_ms = max(one.not_after_ms for one in grants)
+        ends_ms = max(grant.not_after_ms for grant in grants)
         assert not await store.prune(now_ms)
         epoch = store.record.policy_epoch
         revoked = store.record.revoked

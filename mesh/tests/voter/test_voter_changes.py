@@ -93,9 +93,11 @@ async def test_a_voter_list_needs_the_root_key_and_a_majority_and_never_goes_bac
         proposal = VoterList.propose(machines.root, 1, known.voters, known.current.voters[:2], 0)
         forged = VoterList.propose(Authority.generate(proposal.cluster), 1, known.voters, proposal.voters, 0)
 
-        def signed(one: VoterList, *by: int) -> VoterState:
-            signatures = tuple((voters[at].me.keys.node_pub, one.sign(voters[at].me.keys)) for at in by)
-            return VoterState(replace(one, signatures=signatures).encode())
+        def signed(voter_list: VoterList, *by: int) -> VoterState:
+            signatures = tuple(
+                (voters[at].me.keys.node_pub, voter_list.sign(voters[at].me.keys)) for at in by
+            )
+            return VoterState(replace(voter_list, signatures=signatures).encode())
 
         valid = signed(proposal, 0, 1).current
         for state in (

@@ -64,7 +64,7 @@ async def test_three_voters_keep_one_log_and_the_same_keys(voters: Voters) -> No
     record: PolicyRecord = control.policy_store.record
     assert len(record.signatures) >= 2
     members = parts_of(voters.nodes[leader]).trust.directory
-    record.verify(record.cluster, {one.tag: one for one in parts_of(voters.nodes[leader]).trust.voters})
+    record.verify(record.cluster, {voter.tag: voter for voter in parts_of(voters.nodes[leader]).trust.voters})
     assert members.lookup(record.signatures[0][0]) is not None
 
 
@@ -188,8 +188,10 @@ async def test_a_voter_signs_one_record_of_a_rank_and_the_next_goes_above_it(vot
     other = next(name for name in NAMES if name != leader)
     session = parts_of(voters.nodes[leader])
     record = store.record
-    one = replace(record, policy_epoch=record.policy_epoch + 1, log_index=record.log_index + 1, signatures=())
-    two = replace(one, decided=((bytes(8), bytes(8)),))
+    next_record = replace(
+        record, policy_epoch=record.policy_epoch + 1, log_index=record.log_index + 1, signatures=()
+    )
+    two = replace(next_record, decided=((bytes(8), bytes(8)),))
 
     async def ask(proposed: PolicyRecord) -> PolicySignature:
         request = SignPolicy(proposed.encode(), VoterState().encode(), {})
@@ -197,19 +199,19 @@ async def test_a_voter_signs_one_record_of_a_rank_and_the_next_goes_above_it(vot
             parts_of(voters.nodes[other]).me.identity, POLICY_SIGN, request, WAIT_S
         )
 
-    assert (await ask(one)).signature
-    assert await ask(two) == PolicySignature(signed=one.rank)
-    assert await ask(one) == await ask(one)
+    assert (await ask(next_record)).signature
+    assert await ask(two) == PolicySignature(signed=next_record.rank)
+    assert await ask(next_record) == await ask(next_record)
     # Also after a restart, and though the first came to nothing.
     await voters.stop(other)
     await voters.start(other)
     await voters.lead(leader)
-    assert await ask(two) == PolicySignature(signed=one.rank)
+    assert await ask(two) == PolicySignature(signed=next_record.rank)
     (third,) = set(NAMES) - {leader, other}
     await voters.stop(third)
     await voters.lead(leader)
     made = await store.decide_clone(bytes(8), bytes(8))
-    assert made.rank > one.rank
+    assert made.rank > next_record.rank
 
 
 async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Voters) -> None:

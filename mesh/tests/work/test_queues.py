@@ -177,8 +177,8 @@ async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -
         job = await a.queue("jobs", JOBS, lease=LEASE_S).consumer().areceive()
         await job.nack(retryable=False, reason="secret")
         for node, reason in ((hub, "consumers, attempt 1: secret"), (late, "")):
-            found = await parts_of(node).failover.queues.host_of("jobs").snapshot(WAIT_S)
-            assert [one.reason for one in found.dead_letters] == [reason]
+            snapshot = await parts_of(node).failover.queues.host_of("jobs").snapshot(WAIT_S)
+            assert [letter.reason for letter in snapshot.dead_letters] == [reason]
         for name in ("jobs", "unknown"):
             with pytest.raises(GrantDenied, match="may not see queues"):
                 await parts_of(blind).requester.ask(

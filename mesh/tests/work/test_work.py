@@ -273,8 +273,8 @@ async def test_a_trace_continues_through_work(
         else:
             a.singleton("totals", lease=LEASE_S)(add_up)
         await until(lambda: totals)
-        spans = [one for node in (hub, a) for one in parts_of(node).records.recorder.kept()]
-        (made,) = [one for one in parts_of(a).records.recorder.kept() if one.event == totals[0].id]
+        spans = [span for node in (hub, a) for span in parts_of(node).records.recorder.kept()]
+        (made,) = [span for span in parts_of(a).records.recorder.kept() if span.event == totals[0].id]
         assert made.trace == cause.trace and made.parent in {one.span for one in spans}
         assert cause.time <= made.start <= time.time_ns()
 
@@ -431,7 +431,7 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
         await eventually(lambda: work.tasks()[0].counters.get("read") == 21)
         with monkeypatch.context() as cut:
             cut.setattr(parts_of(edge).connection.transport, "send", lambda *_, **__: None)
-            await until(lambda: all(parts_of(one).trust.directory.silent(tag) for one in (hub, a)))
+            await until(lambda: all(parts_of(member).trust.directory.silent(tag) for member in (hub, a)))
             (row,) = (row for row in (await a.query(ROWS, AskRows(ACCOUNTING), node="a")).flow if row.task)
             assert row.ended and row.unknown_tail > 0
             assert silent_in(await a.why(totals[0].id)) == {"edge: it fell silent"}

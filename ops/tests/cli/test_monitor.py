@@ -56,11 +56,11 @@ def test_a_plain_server_has_no_open_doors(server: str) -> None:
 
 @pytest.mark.parametrize("server", [DOORS], indirect=True)
 def test_open_doors_and_flags_are_named(server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    found = monitor_check(server_info(server))
-    assert not found.ok
+    check = monitor_check(server_info(server))
+    assert not check.ok
     for word in ("mqtt is open", "websocket is open", "js_ack_fc_v2"):
-        assert word in found.detail
-    assert found.fix
+        assert word in check.detail
+    assert check.fix
 
 
 @pytest.mark.parametrize(

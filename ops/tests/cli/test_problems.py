@@ -144,7 +144,8 @@ async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_si
     async with founded(tmp_path, "hub") as machines:
         await machines.join("done", "late", "lost")
         keys = {
-            name: f"expected/{parts_of(one).me.identity.tag.hex()}" for name, one in machines.nodes.items()
+            name: f"expected/{parts_of(machine_node).me.identity.tag.hex()}"
+            for name, machine_node in machines.nodes.items()
         }
 
         def expected() -> set[str]:

@@ -42,7 +42,7 @@ async def test_status_names_no_leader_whose_lease_has_ended_at_its_node(mesh: Lo
         raise NoQuorum("no majority", group="control")
 
     async def leaders() -> list[str | None]:
-        return [one.leader for one in (await status_of(operator)).groups if one.group == "line"]
+        return [group.leader for group in (await status_of(operator)).groups if group.group == "line"]
 
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("edge") as edge:

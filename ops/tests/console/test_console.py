@@ -97,7 +97,9 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
             words = f"-m meshfold grant issue outsider {counts.text} --action META_READ --action PAYLOAD_OPEN"
             assert await (await asyncio.create_subprocess_exec(sys.executable, *words.split())).wait() == 0
         (grant,) = (
-            one for one in (await operator.query(GRANT_LIST, NOTHING)).grants if one.subject == "outsider"
+            grant
+            for grant in (await operator.query(GRANT_LIST, NOTHING)).grants
+            if grant.subject == "outsider"
         )
         assert grant.capabilities[0].actions == "META_READ|PAYLOAD_OPEN"
         async with console(mesh, "outsider") as (client, _, _), feed(client, "mesh") as survey:

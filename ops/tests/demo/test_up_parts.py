@@ -32,13 +32,13 @@ def test_messages_are_counted_whatever_their_payload_says_and_however_they_are_c
         messages += 1
         stream += chance.choice((b"", b"PING\r\n", b"+OK\r\n", b'INFO {"a":"MSG x 1"}\r\n'))
     counter = MessageCounter()
-    found = 0
+    matches = 0
     at = 0
     while at < len(stream):
         step = chance.randrange(1, 60)
-        found += counter.feed(stream[at : at + step])
+        matches += counter.feed(stream[at : at + step])
         at += step
-    assert found == messages, f"seed {seed}"
+    assert matches == messages, f"seed {seed}"
 
 
 def test_a_round_measures_every_route_once_and_each_core_for_itself() -> None:

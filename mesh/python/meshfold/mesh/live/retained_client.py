@@ -77,7 +77,7 @@ class _Fetch:
     after: int
     result: asyncio.Future[Retained]
     deadline: float
-    found: Retained = field(default_factory=Retained)
+    retained: Retained = field(default_factory=Retained)
     #: the beginning of an event that is too large for one answer, and its number
     part: bytearray = field(default_factory=bytearray)
     part_seq: int = 0
@@ -87,18 +87,18 @@ class _Fetch:
 
         :raises FrameRejected: with reason `decode` if it does not continue what has arrived
         """
-        if self.found.incarnation != incarnation:
+        if self.retained.incarnation != incarnation:
             # The owner was restarted meanwhile.
-            self.found = Retained(incarnation)
+            self.retained = Retained(incarnation)
             self.after = 0
             self.part_seq = 0
             self.part.clear()
         for part in row.parts:
             self._add(part)
-        self.found.schema_id = row.schema_id
-        self.found.next_seq = max(1, row.next_seq)
+        self.retained.schema_id = row.schema_id
+        self.retained.next_seq = max(1, row.next_seq)
         if row.began is not None:
-            self.found.began = Beginning(max(1, row.began.first_seq), row.began.age_ms)
+            self.retained.began = Beginning(max(1, row.began.first_seq), row.began.age_ms)
         return not row.more
 
     def _add(self, part: EventPart) -> None:
@@ -111,7 +111,7 @@ class _Fetch:
             raise FrameRejected("decode", "a retained value of a wrong size")
         self.part += part.data
         if len(self.part) == part.size:
-            self.found.events.append(RetainedEvent.parse(part.seq, bytes(self.part)))
+            self.retained.events.append(RetainedEvent.parse(part.seq, bytes(self.part)))
             self.after = part.seq
             self.part_seq = 0
             self.part.clear()
@@ -195,7 +195,7 @@ class RetainedClient:
         """Return the result if it is complete, else queue the rest."""
         if done:
             if not fetch.result.done():
-                fetch.result.set_result(fetch.found)
+                fetch.result.set_result(fetch.retained)
         elif asyncio.get_running_loop().time() > fetch.deadline:
             fetch.fail(TransportTimeout(f"not all of {fetch.address} came", timeout_s=FETCH_S))
         else:
