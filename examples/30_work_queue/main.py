@@ -5,7 +5,7 @@ import tempfile
 from pathlib import Path
 
 from meshfold.core import Action, Schema, route
-from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh import LocalMesh
 from meshfold.security import Capability
 
 jobs = route("hub", "math", "jobs", schema=Schema.int())

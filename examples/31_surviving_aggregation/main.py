@@ -6,8 +6,7 @@ import tempfile
 from pathlib import Path
 
 from meshfold.core import Action, Graph, Schema, mean, route
-from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh import LocalMesh, Node
 from meshfold.security import Capability
 
 readings = route("hub", "kiln", "celsius", schema=Schema.float())

@@ -5,7 +5,7 @@ import sys
 import time
 from pathlib import Path
 
-from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh import LocalMesh
 
 folder = Path(sys.argv[1])
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())

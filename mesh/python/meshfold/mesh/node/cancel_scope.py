@@ -44,7 +44,7 @@ class CancelScope:
         self._cancelled = False
 
     def continue_in_main_thread(self) -> None:
-        """Note that the block is no task, because the node has its own event loop in a thread."""
+        """Note that the block does not run as a task, because the node has its own event loop in a thread."""
         self._task = None
 
     def cancel(self, error: BaseException) -> None:

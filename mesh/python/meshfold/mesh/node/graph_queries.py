@@ -89,7 +89,7 @@ def _without_free_text(page: Answer) -> Answer:
 
 
 def _refuse_large_payloads(page: Answer) -> None:
-    """Do so before the work of encoding one that cannot be sent."""
+    """Raise `TooLarge` for a payload that cannot be sent, before any time is spent on encoding it."""
     for row in page.rows:
         if isinstance(row, PayloadRow) and len(row.payload) > VALUE_BYTES_MAX:
             raise TooLarge(

@@ -176,7 +176,7 @@ class Inspector:
     # What it asks the others
 
     async def peers(self, *, follow: bool = False) -> Peers:
-        """Return the nodes to ask. The node itself is none of them, unless it is quiet: then another process may run as it.
+        """Return the nodes to ask. The node itself is not among them, unless it is quiet: then another process may run as it.
 
         :param follow: keep the member list up to date from now on, because it is needed again and again
         """

@@ -17,7 +17,7 @@ Figure = Annotated[int, msgspec.Meta(ge=-FIGURE_MAX - 1, le=FIGURE_MAX)]
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
 #: Of a node, a route, a task or a reason.
 Name = Annotated[str, msgspec.Meta(max_length=1024)]
-#: Of an election, or of the work or the task that are parts of one. It cannot be made to read as a sentence.
+#: The name of an election, a work or a task. Its characters are limited, so that a member cannot hide a sentence in it.
 ElectionName = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9._/-]{1,128}\Z")]
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 Counts = Annotated[dict[Name, Figure], msgspec.Meta(max_length=256)]

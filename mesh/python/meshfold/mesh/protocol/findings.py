@@ -133,7 +133,7 @@ def _of_machine(report: Report) -> Iterator[Problem]:
 
 
 def _of_link(name: str, link: LinkReport) -> Iterator[Problem]:
-    """A site that is away is no problem: its events wait."""
+    """A site that is away is not a problem: its events wait."""
     for lane in link.routes:
         if lane.refused:
             text = f"{name}: link to {link.site}: {lane.route}: {lane.refused}"

@@ -17,7 +17,7 @@ from meshfold.mesh.protocol.traces import TRACE, AskTrace
 
 __all__ = ("named_query",)
 
-#: The fields of `AskGraph` that are no fields of its command.
+#: The fields of `AskGraph` that do not belong to its command.
 _OPTIONS = ("limit", "after", "deadline_ms", "task")
 
 

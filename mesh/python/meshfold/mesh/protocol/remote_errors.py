@@ -18,7 +18,7 @@ from meshfold.mesh.protocol.call import Record
 
 __all__ = ("ErrorRecord",)
 
-#: Characters of a message or a fix, of the value of a field, and of a code or the name of a field.
+#: The most characters in a message or a fix, in the value of a field, and in a code or the name of a field.
 MESSAGE_CHARS_MAX: Final = 4096
 VALUE_CHARS_MAX: Final = 1024
 NAME_CHARS_MAX: Final = 64

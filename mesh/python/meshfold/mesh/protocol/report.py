@@ -39,7 +39,7 @@ class MemberRow(Record, frozen=True):
 class TaskRow(Record, frozen=True):
     """A task that a node runs. Its counters outlast a takeover."""
 
-    #: its journal. Who may read that may see the row
+    #: its journal. Only members that may read the journal see the row
     route: Name
     work: ElectionName
     task: ElectionName

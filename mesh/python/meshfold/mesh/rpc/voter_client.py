@@ -192,7 +192,7 @@ class VoterClient:
         timeout_s: float,
         prove: Prove[RequestT] | None,
     ) -> AnswerT:
-        """Sit out dead voters and elections with a request that may be repeated, then send the one that may not."""
+        """Find the leader with a request that may be repeated, then send the one that may not."""
         loop = asyncio.get_running_loop()
         end_s = loop.time() + ASK_S_MAX
         while True:

@@ -151,7 +151,7 @@ def _progress(site: str, journal: LinkJournal, lane: Lane, now_ms: int) -> LaneR
     else:
         goal = lane.theirs
         reached = lane.head
-    # The other site has a say in these figures.
+    # These figures depend on what the other site claims.
     return LaneRow(
         route=Address.parse(address_of(lane.route)).short,
         metadata=lane.route.endswith(METADATA),

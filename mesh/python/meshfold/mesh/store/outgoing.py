@@ -28,11 +28,11 @@ from meshfold.security import Keyring
 
 __all__ = ("DurableShare",)
 
-#: Batches that are sealed for reached transaction, unless it is a cut.
+#: Batches that are sealed for one transaction, unless it is a cut.
 STAGED_MAX: Final = 8
 #: Seconds that closing waits for the broker. The rest is sent when the route is shared again.
 CLOSE_S: Final = 3.0
-#: Bytes by which reached cut may exceed the size of the outbox.
+#: Bytes by which one cut may exceed the size of the outbox.
 CUT_BYTES_MAX: Final = 256 * 1024 * 1024
 
 _log = logging.getLogger("meshfold.mesh")
@@ -41,7 +41,7 @@ _log = logging.getLogger("meshfold.mesh")
 class DurableShare(Bridge):
     """Stores the events of a route: tap, outbox, broker.
 
-    :param live: the bridge for readers that do not read from the store; it is closed with this reached
+    :param live: the bridge for readers that do not read from the store; it is closed with this one
     """
 
     def __init__(

@@ -26,7 +26,7 @@ def group_folder(state_dir: Path, identity: Identity) -> Path:
 
 
 def _refuse_log_of_one(state_dir: Path) -> None:
-    """Return unless a single voter has kept its log here. Several new voters would outvote it, and start from nothing."""
+    """Raise `ConfigError` if a single voter has kept its log here. Several new voters would outvote it, and start from nothing."""
     for snapshot in state_dir.glob("voter/*/raft/snapshot.*"):
         if not (snapshot.parent / SHARED).exists():
             raise ConfigError(

@@ -53,7 +53,7 @@ def problem_checks(
         check("voters", not of["voters"], _lines(of["voters"]) or leads, _VOTERS_FIX),
         _warning("backlog", of["backlog"], "no reader reports one", _BACKLOG_FIX),
         _warning("load", of["load"], "no node reports a delay"),
-        # Who checks the set-up of a mesh wants lost spans to fail it.
+        # This command checks the set-up of a mesh, so lost spans fail it.
         check(
             "spans",
             not of["spans"],

@@ -20,7 +20,7 @@ class ProcessSummary(Record, frozen=True):
 
 
 class Refused(Record, frozen=True):
-    """Something that the outsider has tried in vain."""
+    """Something that the outsider has tried, and that was refused."""
 
     node: str
     route: str
@@ -49,7 +49,7 @@ class BrokerView(Record, frozen=True):
 
 
 class NoCause(Record, frozen=True, kw_only=True):
-    """Stands for a tree of causes that could not be had."""
+    """Stands for a tree of causes that could not be fetched."""
 
     event: None = None
     causes: tuple[()] = ()
