@@ -196,8 +196,8 @@ async def test_a_node_that_is_not_heard_for_its_clock_is_not_called_silent(
             set_clock(edge, off_s)
             await until(lambda: not parts_of(hub).trust.directory.alive(parts_of(edge).me.identity.tag))
             await until(
-                lambda: any(f"the clock of edge is {told}" in problem.text for problem in watch.problems())
-            )  # noqa: B023
+                lambda: any(f"the clock of edge is {told}" in problem.text for problem in watch.problems())  # noqa: B023
+            )
             assert await told_by(hub) == [problem.line for problem in watch.problems()]
             set_clock(edge, 0)
             await until(
