@@ -1,0 +1,89 @@
+"""Reads the JWTs of operators, accounts and users, and checks their signatures."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import functools
+from typing import Final
+
+import msgspec
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+__all__ = ("Claims", "Responses", "SubjectRule", "read_claims", "verify")
+
+#: JWTs that are not verified again.
+CACHED_MAX: Final = 256
+
+
+class SubjectRule(msgspec.Struct, frozen=True):
+    """Patterns that a user may and may not use. Without any allowed one, all are allowed."""
+
+    allow: tuple[str, ...] = ()
+    deny: tuple[str, ...] = ()
+
+
+class Responses(msgspec.Struct, frozen=True):
+    """How often and how long a user may answer a request that it got."""
+
+    count: int = msgspec.field(name="max")
+    life_ns: int = msgspec.field(name="ttl")
+
+
+class _Details(msgspec.Struct, frozen=True):
+    type: str
+    signing_keys: tuple[str, ...] = ()
+    #: user key -> seconds since 1970
+    revocations: dict[str, int] = {}
+    issuer_account: str = ""
+    pub: SubjectRule = SubjectRule()
+    sub: SubjectRule = SubjectRule()
+    resp: Responses | None = None
+
+
+class Claims(msgspec.Struct, frozen=True):
+    """What a JWT says. Times are seconds since 1970."""
+
+    issuer: str = msgspec.field(name="iss")
+    key: str = msgspec.field(name="sub")
+    nats: _Details
+    issued_s: int = msgspec.field(default=0, name="iat")
+    #: 0 is never
+    expires_s: int = msgspec.field(default=0, name="exp")
+
+    def trusts(self, signer: str) -> bool:
+        """Whether a key may sign for this operator or account."""
+        return signer == self.key or signer in self.nats.signing_keys
+
+
+def _decode(text: str) -> bytes:
+    return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
+
+
+def verify(key: str, signature: str, data: bytes) -> None:
+    """Check a signature in base64 with the text form of a public key.
+
+    :raises ValueError: if it is wrong or malformed
+    """
+    raw = base64.b32decode(key)
+    if binascii.crc_hqx(raw[:-2], 0).to_bytes(2, "little") != raw[-2:]:
+        raise ValueError("the checksum of the key is wrong")
+    try:
+        Ed25519PublicKey.from_public_bytes(raw[1:-2]).verify(_decode(signature), data)
+    except InvalidSignature:
+        raise ValueError("the signature is wrong") from None
+
+
+@functools.lru_cache(CACHED_MAX)
+def read_claims(jwt: str, kind: str) -> Claims:
+    """Return the claims of an `operator`, `account` or `user`. The caller decides whether to trust their issuer.
+
+    :raises ValueError: if the JWT is malformed, of another kind, or not signed by its issuer
+    """
+    head, body, signature = jwt.split(".")
+    claims = msgspec.json.decode(_decode(body), type=Claims)
+    if claims.nats.type != kind:
+        raise ValueError(f"not the JWT of an {kind}")
+    verify(claims.issuer, signature, f"{head}.{body}".encode())
+    return claims
