@@ -107,6 +107,13 @@ impl GraphBase {
             i64::MIN => self.now(py)?.saturating_add(BEGIN_AFTER),
             _ => due,
         };
+        if let (Some(host), Clock::Given(clock, _)) = (self.changed.host(), &self.clock)
+            && host.is(clock)
+        {
+            let now = self.now(py)?;
+            let left = (due < i64::MAX).then_some(at.saturating_sub(now));
+            return host.call_method1(py, "set_alarm", (left,)).map(drop);
+        }
         self.wakeup.set((due < i64::MAX).then_some(at));
         if due < i64::MAX && !self.alarmed.swap(true, Ordering::AcqRel) {
             let start = locked(&self.starter)

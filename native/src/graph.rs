@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use meshfold_core::engine::{Engine, Kind};
 use meshfold_core::event::{Event as Inner, Tag};
@@ -21,6 +21,7 @@ use crate::downstream::Raised;
 use crate::event::Event;
 use crate::fork::process;
 use crate::held::{Held, show};
+use crate::host::Changed;
 use crate::route::RouteBase;
 use crate::spare::Spare;
 use crate::turn::{Full, closed};
@@ -100,7 +101,7 @@ pub(crate) struct GraphBase {
     /// True in a forked child whose parent connected the graph to the mesh. Using a route then raises an error.
     pub(crate) forked: AtomicBool,
     /// Signalled when a turn ends or an event arrives in a queue. Waiting threads then check their condition again.
-    pub(crate) changed: Condvar,
+    pub(crate) changed: Changed,
     pub(crate) held: Held,
     pub(crate) failures: Mutex<(u64, VecDeque<(String, String)>)>,
     /// Whether `rooms` has entries.
@@ -235,12 +236,13 @@ impl GraphBase {
 #[pymethods]
 impl GraphBase {
     #[new]
-    #[pyo3(signature = (producer, incarnation, clock))]
+    #[pyo3(signature = (producer, incarnation, clock, host))]
     fn new(
         py: Python<'_>,
         producer: Tag,
         incarnation: Tag,
         clock: Option<Py<PyAny>>,
+        host: Option<Py<PyAny>>,
     ) -> PyResult<Self> {
         Ok(Self {
             number: AtomicU32::new(NUMBERS.fetch_add(1, Ordering::Relaxed)),
@@ -262,7 +264,7 @@ impl GraphBase {
                 spare_tick: SpareTick::default(),
             }),
             forked: AtomicBool::new(false),
-            changed: Condvar::new(),
+            changed: Changed::of(host),
             held: Held::default(),
             failures: Mutex::default(),
             waiting: AtomicBool::new(false),
@@ -287,6 +289,7 @@ impl GraphBase {
         })?;
         show(&self.starter, |start| visit.call(start))?;
         show(&self.failed, |call| visit.call(call))?;
+        visit.call(self.changed.host())?;
         match &self.clock {
             Clock::Given(clock, _) => visit.call(clock),
             Clock::System(..) => Ok(()),

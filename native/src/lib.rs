@@ -20,6 +20,7 @@ mod failures;
 mod fork;
 mod graph;
 mod held;
+mod host;
 mod incoming;
 mod job_table;
 mod mailbox;

@@ -4,7 +4,7 @@
 //! never held while waiting.
 
 use std::sync::{Arc, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use meshfold_core::engine::{Call, Engine, INPUT_EVENTS_MAX, Outcome, Refused, SideItem, Step};
 use meshfold_core::event::Event;
@@ -74,10 +74,11 @@ impl GraphBase {
                 Refused::Full => {
                     py.detach(|| {
                         let state = self.state();
-                        if !state.engine.room_in(lane_of(text)) {
-                            drop(self.nap(state));
+                        if state.engine.room_in(lane_of(text)) {
+                            return Ok(());
                         }
-                    });
+                        self.nap(state)
+                    })?;
                     py.check_signals()?;
                 }
                 Refused::Owned => {
@@ -107,19 +108,16 @@ impl GraphBase {
     }
 
     /// Wait for credit on an edge, without the interpreter lock. Events that were numbered before are delivered first.
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "the binding is where waiting is measured"
-    )]
     fn wait_for_credit(
         &self,
         py: Python<'_>,
         text: &str,
         edge: u32,
-        since: &mut Option<Instant>,
+        since: &mut Option<Duration>,
     ) -> PyResult<()> {
         self.run(py)?;
-        let waited = since.get_or_insert_with(Instant::now).elapsed();
+        let now = self.changed.now(py)?;
+        let waited = now.saturating_sub(*since.get_or_insert(now));
         let mut state = self.state();
         let limit = state.engine.block_ns(edge);
         if limit > 0 && waited >= Duration::from_nanos(limit.unsigned_abs()) {
@@ -143,13 +141,16 @@ impl GraphBase {
         py.detach(|| {
             let mut state = self.state();
             let row = state.engine.credit_of(edge);
+            let mut napped = Ok(());
             if row.is_some_and(|row| row.available == 0) {
                 state.engine.waits_for(edge, true);
-                state = self.nap(state);
+                napped = self.nap(state);
+                state = self.state();
                 state.engine.waits_for(edge, false);
             }
             state.end_to_wait();
-        });
+            napped
+        })?;
         py.check_signals()
     }
 
@@ -385,6 +386,11 @@ impl GraphBase {
         }
         failures.1.push_back((name.clone(), text.to_owned()));
         drop(failures);
+        if let Some(host) = self.changed.host()
+            && let Err(error) = host.call_method1(py, "failed", (&name, text))
+        {
+            error.write_unraisable(py, None);
+        }
         let call = locked(&self.failed).as_ref().map(|call| call.clone_ref(py));
         if let Some(call) = call {
             // An exception of the function that receives failures is ignored: there is nobody left to report it to.

@@ -1,7 +1,7 @@
 //! Waits for the engine without the interpreter lock, and lets Ctrl-C interrupt the wait.
 
-use std::sync::{MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::MutexGuard;
+use std::time::Duration;
 
 use pyo3::prelude::*;
 
@@ -17,34 +17,27 @@ impl GraphBase {
     /// a turn has changed something.
     ///
     /// The interpreter lock is released. Signals are handled, so `KeyboardInterrupt` can be raised.
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "the binding is where waiting is measured"
-    )]
     pub(crate) fn wait_until(
         &self,
         py: Python<'_>,
         seconds: Option<f64>,
         mut ready: impl FnMut(&mut State) -> bool + Send,
     ) -> PyResult<()> {
-        let limit =
-            seconds.map(|s| Duration::try_from_secs_f64(s.max(0.0)).unwrap_or(Duration::MAX));
-        let end = limit.and_then(|limit| Instant::now().checked_add(limit));
+        let limit = seconds.map_or(Duration::MAX, |s| {
+            Duration::try_from_secs_f64(s.max(0.0)).unwrap_or(Duration::MAX)
+        });
+        let end = self.changed.now(py)?.saturating_add(limit);
         // Signals interrupt only the main thread, so other threads need not wake up for them.
         let nap = if is_main_thread(py)? { MOMENT } else { FOREVER };
         loop {
+            let left = end.saturating_sub(self.changed.now(py)?);
             let done = py.detach(|| {
                 let mut state = self.state();
-                if ready(&mut state) {
-                    return true;
+                if ready(&mut state) || left.is_zero() {
+                    return Ok(true);
                 }
-                let left = end.map(|end| end.saturating_duration_since(Instant::now()));
-                if left.is_some_and(|left| left.is_zero()) {
-                    return true;
-                }
-                drop(self.sleep(state, left.map_or(nap, |left| left.min(nap))));
-                false
-            });
+                self.sleep(state, left.min(nap)).map(|()| false)
+            })?;
             if done {
                 return Ok(());
             }
@@ -53,18 +46,8 @@ impl GraphBase {
     }
 
     /// Wait until a turn has changed something, but only for a short time, so that signals are handled.
-    pub(crate) fn nap<'a>(&'a self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+    pub(crate) fn nap(&self, state: MutexGuard<'_, State>) -> PyResult<()> {
         self.sleep(state, MOMENT)
-    }
-
-    fn sleep<'a>(
-        &'a self,
-        mut state: MutexGuard<'a, State>,
-        most: Duration,
-    ) -> MutexGuard<'a, State> {
-        state.sleepers = true;
-        let waited = self.changed.wait_timeout(state, most);
-        waited.unwrap_or_else(PoisonError::into_inner).0
     }
 }
 

@@ -13,7 +13,7 @@ from meshfold.core.actors.runtime.step import Step
 from meshfold.core.actors.tick import Tick
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.route import Route
-from meshfold.core.ports import Clock
+from meshfold.core.ports import Clock, GraphHost
 
 _T_co = TypeVar("_T_co", covariant=True)
 _T = TypeVar("_T")
@@ -333,7 +333,9 @@ class Queue:
     def counters(self) -> EdgeCounters | None: ...
 
 class GraphBase:
-    def __new__(cls, producer: bytes, incarnation: bytes, clock: Clock | None) -> Self: ...
+    def __new__(
+        cls, producer: bytes, incarnation: bytes, clock: Clock | None, host: GraphHost | None
+    ) -> Self: ...
     @property
     def producer(self) -> bytes: ...
     @property

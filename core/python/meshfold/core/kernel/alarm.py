@@ -15,7 +15,7 @@ from meshfold._native import alarm_of
 if TYPE_CHECKING:
     from meshfold._native import Alarm, GraphBase
 
-__all__ = ("start_alarm",)
+__all__ = ("advance_if_alive", "start_alarm")
 
 
 def start_alarm(graph: weakref.ref[GraphBase]) -> None:
@@ -26,11 +26,14 @@ def start_alarm(graph: weakref.ref[GraphBase]) -> None:
         threading.Thread(target=_run, args=(alarm, graph), name="meshfold alarm", daemon=True).start()
 
 
-def _run(alarm: Alarm, graph: weakref.ref[GraphBase]) -> None:
-    while alarm.wait():
-        owner = graph()
-        if owner is None:
-            return
+def advance_if_alive(graph: weakref.ref[GraphBase]) -> None:
+    """Run the operators whose deadline has come, unless the graph is gone."""
+    owner = graph()
+    if owner is not None:
         owner.advance()
-        # A reference during the wait would keep the graph alive.
-        del owner
+
+
+def _run(alarm: Alarm, graph: weakref.ref[GraphBase]) -> None:
+    # The alarm is closed when the graph is dropped.
+    while alarm.wait() and graph() is not None:
+        advance_if_alive(graph)

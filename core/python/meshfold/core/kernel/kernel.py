@@ -34,7 +34,7 @@ from meshfold._native import (
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Wake
 from meshfold.core.errors import WouldBlock
-from meshfold.core.kernel.alarm import start_alarm
+from meshfold.core.kernel.alarm import advance_if_alive, start_alarm
 from meshfold.core.kernel.async_functions import is_async
 from meshfold.core.kernel.columns import COLUMN_EVENTS_MAX, check_columnar
 from meshfold.core.kernel.dispatcher import Dispatcher, in_loop
@@ -49,6 +49,7 @@ from meshfold.core.model.policy import overflow_rule
 from meshfold.core.model.problems import Problems
 from meshfold.core.model.registry import Overflow
 from meshfold.core.model.route import Route
+from meshfold.core.ports.graph_host import new_graph_host
 
 if TYPE_CHECKING:
     from meshfold._native import Queue
@@ -91,9 +92,12 @@ class Kernel(GraphBase, Closing):
     ) -> Self:
         if producer is None:
             producer = _producer(name, seed)
-        # The engine reads the system clocks itself and sets its own timers.
-        given = None if type(clock) is SystemClock else clock
-        self: Self = super().__new__(cls, producer, incarnation or _tag(b"graph", seed), given)
+        host = new_graph_host.get()()
+        # Without a host, the engine reads the system clocks itself and sets its own timers.
+        given = host if clock is None or type(clock) is SystemClock else clock
+        self: Self = super().__new__(cls, producer, incarnation or _tag(b"graph", seed), given, host)
+        if host is not None:
+            host.begin(partial(advance_if_alive, weakref.ref(self)))
         self.name = name or "graph"
         self.problems = Problems(self.name)
         on_timed(self, partial(start_alarm, weakref.ref(self)))
