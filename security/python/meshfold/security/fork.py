@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import weakref
 from abc import ABC, abstractmethod
+from os import getpid
 from typing import Final
 
 from meshfold.core.errors import KeyMissing
@@ -25,7 +26,7 @@ class Guarded(ABC):
     """
 
     def __init__(self) -> None:
-        self._pid = os.getpid()
+        self._pid = getpid()
         _LIVE.add(self)
 
     def check_fork(self) -> None:
@@ -33,7 +34,7 @@ class Guarded(ABC):
 
         :raises KeyMissing: in a forked child
         """
-        if os.getpid() != self._pid:
+        if getpid() != self._pid:
             raise KeyMissing(
                 "keys cannot be used after a fork, because parent and child would use nonces twice",
                 fix="open the node after the fork, or start processes with the spawn method",

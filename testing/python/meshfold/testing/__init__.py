@@ -1,1 +1,46 @@
-"""A whole mesh in one process, on simulated time."""
+"""A whole mesh in one process, on simulated time: real nodes, voters and commands, and a network that a test can cut.
+
+With pytest, use the fixture `mesh`. Without it, call `simulate`. See `docs/guide/testing.md`.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from meshfold.testing.commands import CommandFailed, CommandResult
+    from meshfold.testing.faults import Fault
+    from meshfold.testing.mesh import SimulatedMesh
+    from meshfold.testing.running import simulate
+    from meshfold.testing.timeline import Entry, MeshFailed, Timeline
+
+__all__ = (
+    "CommandFailed",
+    "CommandResult",
+    "Entry",
+    "Fault",
+    "MeshFailed",
+    "SimulatedMesh",
+    "Timeline",
+    "simulate",
+)
+
+_MODULES = {
+    "CommandFailed": "commands",
+    "CommandResult": "commands",
+    "Entry": "timeline",
+    "Fault": "faults",
+    "MeshFailed": "timeline",
+    "SimulatedMesh": "mesh",
+    "Timeline": "timeline",
+    "simulate": "running",
+}
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """Import on first use: pytest loads this package in every project where Meshfold is installed."""
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

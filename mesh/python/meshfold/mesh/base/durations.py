@@ -12,14 +12,14 @@ _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 DURATION_S_MAX = 366 * 86_400.0
 
 
-def parse_duration(text: str, option: str) -> float:
+def parse_duration(text: str, option: str, *, most_s: float = DURATION_S_MAX) -> float:
     """Parse a duration such as `500ms`, `15s`, `2m`, `1h` or `1d`. Return seconds.
 
-    :raises ConfigError: if it is invalid or zero
+    :raises ConfigError: if it is invalid, zero, or longer than `most_s`
     """
     match = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d)", text)
     seconds = float(match[1]) * _UNITS[match[2]] if match else 0.0
-    if not 0 < seconds <= DURATION_S_MAX:
+    if not 0 < seconds <= most_s:
         raise ConfigError(
             f"{option} {text!r} is not a duration",
             fix="write a number with ms, s, m, h or d, such as 15s",

@@ -9,12 +9,11 @@ from __future__ import annotations
 import logging
 import os
 import threading
-import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Final
 
-from meshfold.core import Graph, SpanRecord, Tracing
+from meshfold.core import Graph, SpanRecord, SystemClock, Tracing
 from meshfold.mesh.telemetry.broker_hops import BrokerHops
 from meshfold.mesh.telemetry.otlp import OtlpExporter, SpanFactory, otlp_exporter
 from meshfold.mesh.telemetry.settings import TelemetrySettings
@@ -43,7 +42,7 @@ class Recorder:
         node: str,
         mesh: str,
         exporter: Callable[[TelemetrySettings], OtlpExporter] = otlp_exporter,
-        now_ns: Callable[[], int] = time.time_ns,
+        now_ns: Callable[[], int] = SystemClock.wall_ns,
     ) -> None:
         self._graph = graph
         #: The settings given at creation.

@@ -72,7 +72,8 @@ class _Socket(TcpTransport):
         self._bare_io_reader = self._io_reader = reader
         self._bare_io_writer = self._io_writer = writer
         self._socket = writer.get_extra_info("socket")
-        register_after_fork(self)
+        if self._socket is not None:
+            register_after_fork(self)
 
     def after_fork_in_child(self) -> None:
         """Close the child's copy of the socket, so that the server notices when the parent ends."""

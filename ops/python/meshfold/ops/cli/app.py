@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
+from functools import cache
 from typing import Any
 
 import typer
@@ -48,7 +50,7 @@ from meshfold.ops.cli.support import (
     standard_streams,
 )
 
-__all__ = ("app", "run")
+__all__ = ("app", "command_tree", "run", "run_command")
 
 #: Click's `UsageError`, the base of all errors in arguments. Typer exports only subclasses of it.
 UsageProblem: Any = next(base for base in typer.BadParameter.__mro__ if base.__name__ == "UsageError")
@@ -127,27 +129,42 @@ def schema() -> None:
 
 
 def run() -> None:
-    """Run the command line. Print expected errors as one line and exit with their code."""
+    """Run the command line of this process, and exit with its code."""
     standard_streams()
     prepare()
-    if sys.argv[1:2] == ["--version"]:
-        sys.argv[1] = "version"
     try:
-        code = app(standalone_mode=False)
-        sys.exit(code if isinstance(code, int) else 0)
+        sys.exit(run_command(sys.argv[1:]))
+    finally:
+        drop_unwritable_output()
+
+
+@cache
+def command_tree() -> Any:
+    """Return all commands as Click has them."""
+    return typer.main.get_command(app)
+
+
+def run_command(words: Sequence[str]) -> int:
+    """Run a command, and return its exit code. Print an expected error as one line.
+
+    :param words: what follows `meshfold`
+    """
+    if words and words[0] == "--version":
+        words = ["version", *words[1:]]
+    try:
+        code = command_tree()(list(words), standalone_mode=False)
     except MeshfoldError as error:
         say(f"meshfold: {printable(_one_line(error))}")
-        sys.exit(exit_code_of(error))
+        return exit_code_of(error)
     except UsageProblem as error:
-        say(f"meshfold: {error.format_message()}" if sys.argv[1:] else error.format_message())
-        sys.exit(ExitCode.UNUSABLE_INPUT)
+        say(f"meshfold: {error.format_message()}" if words else error.format_message())
+        return ExitCode.UNUSABLE_INPUT
     except OSError as error:
         # Errors that no command handles, such as a full disk.
         where = f" {error.filename}" if error.filename else ""
         say(f"meshfold: {error.strerror or error}{where}; nothing more was done")
-        sys.exit(ExitCode.UNUSABLE_INPUT)
-    finally:
-        drop_unwritable_output()
+        return ExitCode.UNUSABLE_INPUT
+    return code if isinstance(code, int) else 0
 
 
 def _one_line(error: object) -> str:
