@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +23,10 @@ from waiting import until
 
 
 @pytest.fixture
-async def mesh(tmp_path: Path) -> Mesh:
+async def mesh(tmp_path: Path) -> AsyncIterator[Mesh]:
     """A mesh that lets nodes in."""
-    made = Mesh(tmp_path)
-    await made.open()
-    return made
+    async with Mesh(tmp_path).open() as made:
+        yield made
 
 
 async def test_a_token_gives_keys_that_never_left_an_identity_grants_and_a_login(mesh: Mesh) -> None:
@@ -118,8 +118,6 @@ async def test_a_token_that_ended_is_refused_before_anything_is_sent(mesh: Mesh,
 async def test_a_folder_with_another_unfinished_join_is_kept(mesh: Mesh) -> None:
     first = mesh.token("one")
     second = mesh.token("two")
-    mesh.broker.stop()
-    mesh.broker.start()
     await mesh.join(first)
     (mesh.folder / "node" / "member.json").unlink()
     with pytest.raises(ConfigError, match="another token"):
@@ -193,9 +191,9 @@ async def test_another_authority_in_the_answer_is_refused(mesh: Mesh, tmp_path: 
     invite = other.invites.find(token.id)
     assert invite is not None
     other.invites.save(msgspec.structs.replace(invite, token=token))
-    await other.open()
-    with pytest.raises(ConfigError, match="not the issuer"):
-        await other.join(token)
+    async with other.open():
+        with pytest.raises(ConfigError, match="not the issuer"):
+            await other.join(token)
 
 
 @pytest.mark.parametrize(("off_s", "told"), [(-300, r"(299|300) s behind"), (300, r"30[01] s ahead of")])
@@ -314,14 +312,13 @@ async def test_what_a_node_got_by_joining_is_given_again_before_it_ends_and_noth
 async def test_a_holder_of_a_token_keeps_nobody_else_from_joining(mesh: Mesh) -> None:
     greedy = mesh.token("greedy")
     token = mesh.token("gate")
-    client = mesh.broker.client("greedy", inbox_prefix=mesh.subjects.enrol_inbox(greedy.id))
-    await client.connect()
-    for _ in range(2 * REQUESTS_MAX):
-        await client.publish(mesh.subjects.enrol(greedy.id), greedy.id + bytes(100))
-    await mesh.join(token)
-    assert [one.name for one in mesh.admitted] == ["gate"]
-    # How many are refused depends on how fast the first ones are worked on.
-    assert 0 < mesh.rejected.count("limit") <= 2 * REQUESTS_MAX - REQUESTS_EACH_MAX
-    await client.publish(mesh.subjects.enrol(greedy.id), token.id + bytes(100))
-    await until(lambda: "address" in mesh.rejected)
-    await client.close()
+    async with mesh.client(mesh.subjects.enrol_inbox(greedy.id)) as client:
+        for _ in range(2 * REQUESTS_MAX):
+            await client.publish(mesh.subjects.enrol(greedy.id), greedy.id + bytes(100))
+        await client.barrier()
+        await mesh.join(token)
+        assert [identity.name for identity in mesh.admitted] == ["gate"]
+        # How many are refused depends on how fast the first ones are worked on.
+        assert 0 < mesh.rejected.count("limit") <= 2 * REQUESTS_MAX - REQUESTS_EACH_MAX
+        await client.publish(mesh.subjects.enrol(greedy.id), token.id + bytes(100))
+        await until(lambda: "address" in mesh.rejected)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
@@ -156,6 +156,13 @@ class OwnedWire:
         return self._mesh.folder / "victim"
 
 
+@pytest.fixture
+async def mesh(tmp_path: Path) -> AsyncIterator[Mesh]:
+    """A mesh that lets nodes in."""
+    async with Mesh(tmp_path).open() as made:
+        yield made
+
+
 def another(mesh: Mesh) -> JoinToken:
     """A token that somebody else was given."""
     return mesh.token("mallory")
@@ -163,10 +170,8 @@ def another(mesh: Mesh) -> JoinToken:
 
 @pytest.mark.parametrize("seed", range(100))
 async def test_a_broker_that_owns_the_wire_cannot_join_nor_pass_for_the_mesh(
-    tmp_path: Path, seed: int
+    mesh: Mesh, tmp_path: Path, seed: int
 ) -> None:
-    mesh = Mesh(tmp_path, seed)
-    await mesh.open()
     # Half of the tokens are a fleet's: they would let in another, and still only one that holds their secret.
     own = another(mesh)
     token = mesh.token("edge-1", uses=1 + 2 * (seed % 2))
@@ -202,10 +207,8 @@ async def test_a_broker_that_owns_the_wire_cannot_join_nor_pass_for_the_mesh(
         assert joined.keys.node_pub == victim.node_pub
 
 
-async def test_the_adversary_would_join_if_it_knew_the_secret(tmp_path: Path) -> None:
+async def test_the_adversary_would_join_if_it_knew_the_secret(mesh: Mesh, tmp_path: Path) -> None:
     """The tricks are made as a node makes its requests: with the right secret one of them gets in."""
-    mesh = Mesh(tmp_path)
-    await mesh.open()
     own = another(mesh)
     token = mesh.token("edge-1")
     await mesh.join(own, "mallory")

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
+from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Self
 
+from brokers import SimulatedBroker
 from meshfold.core.concurrency.scope import Scope
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
@@ -14,9 +18,9 @@ from meshfold.mesh.member.enrolment.join_client import join_over
 from meshfold.mesh.member.enrolment.join_server import JoinServer
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.protocol.subjects import Subjects
+from meshfold.mesh.transport import NatsTransport
 from meshfold.security import Grant, Identity
 from meshfold.security.join import JoinToken
-from sim_broker import SimBroker
 
 __all__ = ("HOUR_MS", "LOCK", "Mesh", "VirtualClock")
 
@@ -38,23 +42,41 @@ class VirtualClock:
 class Mesh:
     """An authority and a join_server on a simulated broker."""
 
-    def __init__(self, folder: Path, seed: int = 1) -> None:
+    def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.clock = VirtualClock()
         now_ms = self.clock.now()[0] // 1_000_000
         self.authority = AuthorityFolder.found(folder / "authority", bytes(16), LOCK, now_ms)
         self.invites = Invites(self.authority)
-        self.broker = SimBroker(seed)
+        self._broker = SimulatedBroker(logins=False)
         self.subjects = Subjects(bytes(16))
         self.rejected: list[str] = []
         self.admitted: list[Identity] = []
         self.grants: list[Grant] = []
         self.join_server: JoinServer | None = None
 
-    async def open(self) -> None:
-        """Begin to let nodes in."""
-        transport = self.broker.client("hub")
+    @contextlib.asynccontextmanager
+    async def open(self) -> AsyncIterator[Self]:
+        """Let nodes in."""
+        await self._broker.start()
+        try:
+            async with self.client("_MF.hub") as transport:
+                await self._start_join_server(transport)
+                yield self
+        finally:
+            await self._broker.stop()
+
+    @contextlib.asynccontextmanager
+    async def client(self, inbox_prefix: str) -> AsyncIterator[NatsTransport]:
+        """A connected client of the broker."""
+        transport = NatsTransport(self._broker.url, name="test", inbox_prefix=inbox_prefix)
         await transport.connect()
+        try:
+            yield transport
+        finally:
+            await transport.close()
+
+    async def _start_join_server(self, transport: NatsTransport) -> None:
         self.join_server = JoinServer(
             self.authority,
             transport,
@@ -102,9 +124,5 @@ class Mesh:
 
     async def join(self, token: JoinToken, folder: str = "node") -> MemberFolder:
         """Join as a node would."""
-        client = self.broker.client(folder, inbox_prefix=self.subjects.enrol_inbox(token.id))
-        await client.connect()
-        try:
+        async with self.client(self.subjects.enrol_inbox(token.id)) as client:
             return await join_over(client, token, self.folder / folder, retry_s=0.0, ask_s=0.3)
-        finally:
-            await client.close()

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 import msgspec
 from meshfold.testing.broker.consumer import Consumer, ConsumerConfig
-from meshfold.testing.broker.open_stream import DISK_FULL, OpenStream
+from meshfold.testing.broker.open_stream import OpenStream
 from meshfold.testing.broker.refusals import ApiError, unsupported
 from meshfold.testing.broker.router import Packet, Router
 from meshfold.testing.broker.store import BrokerStore, Stream, StreamConfig
@@ -168,7 +168,7 @@ class JetStreamApi:
             if any(self._overlapping(pattern) for pattern in config.patterns):
                 raise ApiError(400, 10065, "subjects overlap with an existing stream")
             if self._store.full:
-                raise ApiError(500, 10049, DISK_FULL)
+                raise ApiError(500, 10049, "error creating store for stream")
             self._store.streams[name] = Stream(config)
             self._streams[name] = OpenStream(self._store.streams[name], self._store, self._router)
         elif config != self._store.streams[name].config:
@@ -182,10 +182,8 @@ class JetStreamApi:
         if config.subjects != stream.config.subjects:
             raise unsupported("changing the subjects of a stream")
         self._check_reservation(max(config.max_bytes, 0) - max(stream.config.max_bytes, 0))
+        opened.check_writable(10069)
         stream.config = config
-        while 0 < config.max_bytes < stream.size_bytes:
-            stream.remove(stream.first_seq)
-        opened.on_removed()
         return self._stream_info(b"", name)
 
     def _delete_stream(self, body: bytes, name: str) -> _Answer:
@@ -213,6 +211,7 @@ class JetStreamApi:
     def _purge(self, body: bytes, name: str) -> _Answer:
         request = _parse(body, _Purge)
         opened = self._open(name)
+        opened.check_writable(10051)
         filters = [request.filter.encode()] if request.filter else []
         purged = opened.stream.purge(filters, request.seq or opened.stream.last_seq + 1)
         opened.on_removed()
@@ -243,6 +242,7 @@ class JetStreamApi:
     def _delete_message(self, body: bytes, name: str) -> _Answer:
         seq = _parse(body, _DeleteMessage).seq
         opened = self._open(name)
+        opened.check_writable(10057)
         if seq > opened.stream.last_seq:
             raise ApiError(500, 10057, "stream store EOF")
         if seq not in opened.stream.records:

@@ -1,8 +1,13 @@
-"""`OpenStream`: a stream at a running broker. It stores what is published on its subjects, and has consumers."""
+"""`OpenStream`: a stream at a running broker. It stores what is published on its subjects, and has consumers.
+
+After a write to a full disk it is *frozen* until the broker restarts, even if there is space again: it can be read, but it
+stores and removes nothing, and publishers get no answer.
+"""
 
 from __future__ import annotations
 
 import itertools
+import logging
 import re
 import time
 from functools import partial
@@ -14,14 +19,13 @@ from meshfold.testing.broker.router import Packet, Router
 from meshfold.testing.broker.store import BrokerStore, Record, Stream
 from meshfold.testing.broker.subjects import is_literal, is_pattern, matches, overlap
 
-__all__ = ("DISK_FULL", "OpenStream")
+__all__ = ("OpenStream",)
 
-DISK_FULL: Final = "no space left on device"
 HEADERS_BYTES_MAX: Final = 65_535
 #: The headers by which a publisher tells a real server to do more than store its message.
-_INSTRUCTION: Final = re.compile(
-    rb"\r\n(Nats-(?:Msg-Id|Expected-Last|Rollup|TTL|Incr|Batch|Schedul|Stream-Source)[\w-]*):"
-)
+_INSTRUCTION: Final = re.compile(rb"\r\n(Nats-(?:Expected-Last|Incr|Batch|Schedul|Stream-Source)[\w-]*):")
+
+_log = logging.getLogger("meshfold.testing.broker")
 
 
 class OpenStream:
@@ -31,6 +35,7 @@ class OpenStream:
         self.stream = stream
         self._store = store
         self._router = router
+        self._frozen = False
         self.consumers: dict[str, Consumer] = {}
         self._subscriptions = [router.serve(pattern, self._on_message) for pattern in stream.config.patterns]
 
@@ -44,13 +49,19 @@ class OpenStream:
     def _on_message(self, packet: Packet) -> None:
         name = self.stream.config.name
         record = Record(self.stream.last_seq + 1, time.time_ns(), packet.subject, packet.headers, packet.data)
+        message_id = packet.header(b"Nats-Msg-Id")
         try:
             self._check_headers(packet)
+            if message_id and (seq := self.stream.original(message_id, record.time_ns)):
+                self._router.answer(packet, {"stream": name, "seq": seq, "duplicate": True})
+                return
             self._check_space(record.size_bytes)
         except ApiError as error:
             self._router.answer(packet, {**error.answer, "stream": name, "seq": 0})
             return
-        self.stream.append(record)
+        if not self._can_write():
+            return
+        self.stream.append(record, message_id)
         self._router.answer(packet, {"stream": name, "seq": record.seq})
         for consumer in self.consumers.values():
             consumer.on_stored(record.subject)
@@ -59,6 +70,10 @@ class OpenStream:
         expected = packet.header(b"Nats-Expected-Stream")
         if expected and expected != self.stream.config.name.encode():
             raise ApiError(400, 10060, "expected stream does not match")
+        if packet.header(b"Nats-Rollup"):
+            raise ApiError(500, 10111, "rollup not permitted")
+        if packet.header(b"Nats-TTL"):
+            raise ApiError(400, 10166, "per-message TTL is disabled")
         if instruction := _INSTRUCTION.search(packet.headers):
             raise unsupported(f"the header {instruction[1].decode()}")
         if len(packet.headers) > HEADERS_BYTES_MAX:
@@ -69,8 +84,20 @@ class OpenStream:
             raise ApiError(503, 10023, "insufficient resources")
         if 0 < self.stream.config.max_bytes < self.stream.size_bytes + size_bytes:
             raise ApiError(503, 10077, "maximum bytes exceeded")
-        if self._store.full:
-            raise ApiError(503, 10077, DISK_FULL)
+
+    def _can_write(self) -> bool:
+        if self._store.full and not self._frozen:
+            _log.warning("the disk is full: the stream takes nothing more until the broker restarts")
+            self._frozen = True
+        return not self._frozen
+
+    def check_writable(self, err_code: int) -> None:
+        """Call it before a change of the stream.
+
+        :raises ApiError: with this code, if the disk is full or the stream is frozen
+        """
+        if not self._can_write():
+            raise ApiError(500, err_code, "no space left on device")
 
     def on_removed(self) -> None:
         """Tell the consumers that messages were removed."""

@@ -19,6 +19,8 @@ CAPACITY_BYTES: Final = 2**40
 #: What the server's files need for each message, and for one with headers in addition.
 RECORD_BYTES: Final = 30
 HEADERS_BYTES: Final = 4
+#: How long the id of a message keeps others with that id out.
+DUPLICATE_NS: Final = 120 * 10**9
 
 
 class StreamConfig(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -66,6 +68,8 @@ class Stream:
         #: the numbers in rising order, of all messages and by subject
         self._numbers: list[int] = []
         self._by_subject: dict[bytes, list[int]] = {}
+        #: the number and time of recent messages that have an id, the oldest first
+        self._ids: dict[bytes, tuple[int, int]] = {}
 
     @property
     def first_seq(self) -> int:
@@ -74,8 +78,16 @@ class Stream:
             return self._numbers[0]
         return self.last_seq + 1 if self.last_seq else 0
 
-    def append(self, record: Record) -> None:
+    def original(self, message_id: bytes, now_ns: int) -> int | None:
+        """Return the number of a recent message with this id, on any subject."""
+        while self._ids and next(iter(self._ids.values()))[1] + DUPLICATE_NS <= now_ns:
+            del self._ids[next(iter(self._ids))]
+        return self._ids[message_id][0] if message_id in self._ids else None
+
+    def append(self, record: Record, message_id: bytes | None) -> None:
         """Add the message with the next number."""
+        if message_id:
+            self._ids[message_id] = (record.seq, record.time_ns)
         self.last_seq = record.seq
         self.records[record.seq] = record
         self.size_bytes += record.size_bytes
@@ -145,7 +157,7 @@ class BrokerStore:
 
     def __init__(self, capacity_bytes: int = CAPACITY_BYTES) -> None:
         self.capacity_bytes = capacity_bytes
-        #: while it is set, no message and no new stream can be written
+        #: while it is set, nothing can be written. A stream that has tried stays frozen until the broker restarts
         self.full = False
         self.streams: dict[str, Stream] = {}
 

@@ -63,7 +63,7 @@ class PatternTree(Generic[T]):
     def remove(self, pattern: bytes, value: T) -> None:
         """Remove a value that was added with this pattern."""
         tokens = pattern.split(b".")
-        path = [self]
+        path: list[PatternTree[T]] = [self]
         for token in tokens:
             path.append(path[-1]._branches[token])
         path[-1]._values.remove(value)
@@ -74,7 +74,7 @@ class PatternTree(Generic[T]):
     def match(self, subject: bytes) -> list[T]:
         """Return the values whose patterns match. A wildcard in `subject` counts as an ordinary token."""
         values: list[T] = []
-        level = [self]
+        level: list[PatternTree[T]] = [self]
         for token in subject.split(b"."):
             if not token:
                 return []

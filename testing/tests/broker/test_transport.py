@@ -1,34 +1,24 @@
-"""What every transport promises: the same suite over a real nats-server and the simulated broker."""
+"""What `NatsTransport` promises, over both brokers."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
-from brokers import OPEN, WAIT_S, Broker, NatsBroker, SimulatedBroker, arrived
+from brokers import OPEN, WAIT_S, AnyBroker, arrived, restart
 from meshfold.core.errors import GrantDenied, TooLarge, TransportClosed, TransportTimeout, WiringError
 from meshfold.core.ports import Message, Transport, TransportEvent
 from meshfold.mesh.transport.broker import Permissions
 
 
-@pytest.fixture(params=["nats", "sim"])
-def broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broker]:
-    """A running broker."""
-    made: Broker = NatsBroker(tmp_path / "server") if request.param == "nats" else SimulatedBroker(seed=1)
-    yield made
-    made.stop()
-
-
-async def connected(broker: Broker, name: str, permissions: Permissions = OPEN) -> Transport:
+async def connected(broker: AnyBroker, name: str, permissions: Permissions = OPEN) -> Transport:
     """A connected client."""
     client = broker.client(name, permissions)
     await client.connect()
     return client
 
 
-async def test_messages_arrive_in_order_with_subject_reply_and_headers(broker: Broker) -> None:
+async def test_messages_arrive_in_order_with_subject_reply_and_headers(broker: AnyBroker) -> None:
     first = await connected(broker, "one")
     second = await connected(broker, "two")
     queue: asyncio.Queue[Message] = asyncio.Queue()
@@ -46,7 +36,7 @@ async def test_messages_arrive_in_order_with_subject_reply_and_headers(broker: B
     await second.close()
 
 
-async def test_a_wildcard_takes_one_token_and_a_tail_the_rest(broker: Broker) -> None:
+async def test_a_wildcard_takes_one_token_and_a_tail_the_rest(broker: AnyBroker) -> None:
     client = await connected(broker, "one")
     star: asyncio.Queue[Message] = asyncio.Queue()
     tail: asyncio.Queue[Message] = asyncio.Queue()
@@ -60,7 +50,7 @@ async def test_a_wildcard_takes_one_token_and_a_tail_the_rest(broker: Broker) ->
     await client.close()
 
 
-async def test_a_request_is_answered_once_and_nobody_listening_is_a_timeout(broker: Broker) -> None:
+async def test_a_request_is_answered_once_and_nobody_listening_is_a_timeout(broker: AnyBroker) -> None:
     asker = await connected(broker, "asker")
     server = await connected(broker, "server")
 
@@ -79,7 +69,7 @@ async def test_a_request_is_answered_once_and_nobody_listening_is_a_timeout(brok
     await server.close()
 
 
-async def test_a_refused_subscription_is_an_error_that_names_it(broker: Broker) -> None:
+async def test_a_refused_subscription_is_an_error_that_names_it(broker: AnyBroker) -> None:
     client = await connected(broker, "narrow", Permissions(pub=("t.>",), sub=("t.open", "_MF.narrow.>")))
     with pytest.raises(GrantDenied, match=r"t\.secret"):
         await client.subscribe("t.secret", lambda message: None)
@@ -88,7 +78,7 @@ async def test_a_refused_subscription_is_an_error_that_names_it(broker: Broker) 
     await client.close()
 
 
-async def test_a_refused_publish_reaches_nobody_and_is_told(broker: Broker) -> None:
+async def test_a_refused_publish_reaches_nobody_and_is_told(broker: AnyBroker) -> None:
     narrow = await connected(broker, "narrow", Permissions(pub=("t.>",), sub=()))
     reader = await connected(broker, "reader")
     told: asyncio.Queue[TransportEvent] = asyncio.Queue()
@@ -104,14 +94,14 @@ async def test_a_refused_publish_reaches_nobody_and_is_told(broker: Broker) -> N
     await reader.close()
 
 
-async def test_a_login_without_rights_can_do_nothing(broker: Broker) -> None:
+async def test_a_login_without_rights_can_do_nothing(broker: AnyBroker) -> None:
     client = await connected(broker, "nothing", Permissions(pub=(), sub=()))
     with pytest.raises(GrantDenied):
         await client.subscribe("secret.>", lambda message: None)
     await client.close()
 
 
-async def test_a_responder_may_answer_where_it_may_not_publish(broker: Broker) -> None:
+async def test_a_responder_may_answer_where_it_may_not_publish(broker: AnyBroker) -> None:
     asker = await connected(broker, "asker")
     rights = Permissions(pub=(), sub=("ask",), allow_responses=True)
     server = await connected(broker, "server", rights)
@@ -127,7 +117,7 @@ async def test_a_responder_may_answer_where_it_may_not_publish(broker: Broker) -
     await server.close()
 
 
-async def test_payload_and_headers_together_are_measured_before_sending(broker: Broker) -> None:
+async def test_payload_and_headers_together_are_measured_before_sending(broker: AnyBroker) -> None:
     client = await connected(broker, "large")
     queue: asyncio.Queue[Message] = asyncio.Queue()
     await client.subscribe("t", queue.put_nowait)
@@ -140,38 +130,34 @@ async def test_payload_and_headers_together_are_measured_before_sending(broker: 
     await client.close()
 
 
-@pytest.mark.parametrize(
-    "subject", ["", ".", "a..b", ".a", "a.", "a b", "a\r\nPUB x 0", "a.*", "a.>", "x" * 2000]
-)
-async def test_what_is_no_subject_is_refused_before_sending(broker: Broker, subject: str) -> None:
+async def test_what_is_no_subject_is_refused_before_sending(broker: AnyBroker) -> None:
     client = await connected(broker, "one")
-    with pytest.raises(WiringError, match="not a subject"):
-        await client.publish(subject, b"")
-    with pytest.raises(WiringError, match="not a subject"):
-        await client.request(subject, b"", timeout_s=WAIT_S)
+    for subject in ("", ".", "a..b", ".a", "a.", "a b", "a\r\nPUB x 0", "a.*", "a.>", "x" * 2000):
+        with pytest.raises(WiringError, match="not a subject"):
+            await client.publish(subject, b"")
+        with pytest.raises(WiringError, match="not a subject"):
+            await client.request(subject, b"", timeout_s=WAIT_S)
     await client.barrier()
     await client.close()
 
 
-@pytest.mark.parametrize("subject", ["", "a..b", "a.>.b", "a b"])
-async def test_what_is_no_pattern_cannot_be_subscribed(broker: Broker, subject: str) -> None:
+async def test_what_is_no_pattern_cannot_be_subscribed(broker: AnyBroker) -> None:
     client = await connected(broker, "one")
-    with pytest.raises(WiringError, match="not a subject"):
-        await client.subscribe(subject, lambda message: None)
+    for subject in ("", "a..b", "a.>.b", "a b"):
+        with pytest.raises(WiringError, match="not a subject"):
+            await client.subscribe(subject, lambda message: None)
     await client.close()
 
 
-@pytest.mark.parametrize(
-    ("key", "value"), [("", "v"), ("a b", "v"), ("a:", "v"), ("a", "x\r\ny"), ("ü", "v")]
-)
-async def test_a_header_that_could_split_the_message_is_refused(broker: Broker, key: str, value: str) -> None:
+async def test_a_header_that_could_split_the_message_is_refused(broker: AnyBroker) -> None:
     client = await connected(broker, "one")
-    with pytest.raises(WiringError, match="not a header"):
-        await client.publish("t", b"", headers={key: value})
+    for key, value in (("", "v"), ("a b", "v"), ("a:", "v"), ("a", "x\r\ny"), ("ü", "v")):
+        with pytest.raises(WiringError, match="not a header"):
+            await client.publish("t", b"", headers={key: value})
     await client.close()
 
 
-async def test_a_handler_that_raises_loses_only_its_message(broker: Broker) -> None:
+async def test_a_handler_that_raises_loses_only_its_message(broker: AnyBroker) -> None:
     client = await connected(broker, "one")
     queue: asyncio.Queue[Message] = asyncio.Queue()
 
@@ -188,7 +174,7 @@ async def test_a_handler_that_raises_loses_only_its_message(broker: Broker) -> N
     await client.close()
 
 
-async def test_a_listener_that_raises_hurts_nobody(broker: Broker) -> None:
+async def test_a_listener_that_raises_hurts_nobody(broker: AnyBroker) -> None:
     client = broker.client("one")
 
     def fail(event: TransportEvent) -> None:
@@ -201,7 +187,7 @@ async def test_a_listener_that_raises_hurts_nobody(broker: Broker) -> None:
     await client.close()
 
 
-async def test_a_closed_subscription_takes_nothing_more(broker: Broker) -> None:
+async def test_a_closed_subscription_takes_nothing_more(broker: AnyBroker) -> None:
     client = await connected(broker, "one")
     first: asyncio.Queue[Message] = asyncio.Queue()
     second: asyncio.Queue[Message] = asyncio.Queue()
@@ -215,13 +201,13 @@ async def test_a_closed_subscription_takes_nothing_more(broker: Broker) -> None:
     await client.close()
 
 
-async def test_a_restarted_broker_is_found_again_with_every_subscription(broker: Broker) -> None:
+async def test_a_restarted_broker_is_found_again_with_every_subscription(broker: AnyBroker) -> None:
     client = await connected(broker, "stayer")
     queue: asyncio.Queue[Message] = asyncio.Queue()
     back = asyncio.Event()
     await client.subscribe("t", queue.put_nowait)
     client.on_event(lambda event: back.set() if event.kind == "connected" else None)
-    await asyncio.to_thread(broker.restart) if isinstance(broker, NatsBroker) else broker.restart()
+    await restart(broker)
     await asyncio.wait_for(back.wait(), WAIT_S)
     await client.barrier()
     await client.publish("t", b"again")
@@ -230,7 +216,7 @@ async def test_a_restarted_broker_is_found_again_with_every_subscription(broker:
     await client.close()
 
 
-async def test_what_was_published_before_close_arrives_and_close_is_final(broker: Broker) -> None:
+async def test_what_was_published_before_close_arrives_and_close_is_final(broker: AnyBroker) -> None:
     first = await connected(broker, "one")
     second = await connected(broker, "two")
     queue: asyncio.Queue[Message] = asyncio.Queue()
