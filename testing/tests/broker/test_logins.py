@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from brokers import AnyBroker, NatsBroker, SimulatedBroker, public_key, restart
 from meshfold.mesh.transport.broker import Permissions, account_update_subject, mint_account
+from meshfold.mesh.transport.broker.jwt import _sign, key_text
 from meshfold.testing.broker import BrokerLimits
 from plain_server import PlainServer
 from wire_client import CLOSED, Delivery, WireClient, WireClients, error
@@ -52,6 +53,25 @@ async def test_a_login_needs_the_signature_of_the_account_and_of_its_own_key(
         client = await clients.greeted()
         client.log_in(sent, signer)
         assert await refusal(client) == REFUSED
+
+
+async def test_a_bearer_token_is_refused(broker: AnyBroker, clients: WireClients) -> None:
+    key = os.urandom(32)
+    for bearer, expected in ((False, "PONG"), (True, REFUSED[0])):
+        details = {
+            "type": "user",
+            "version": 2,
+            "subs": -1,
+            "data": -1,
+            "payload": -1,
+            "bearer_token": bearer,
+        }
+        jwt = _sign({"sub": key_text("user", public_key(key)), "nats": details}, broker.account, "account")
+        client = await clients.greeted()
+        client.log_in(jwt, key)
+        if not bearer:
+            client.send("PING")
+        assert await client.read() == expected
 
 
 async def test_nothing_is_possible_before_the_login(clients: WireClients) -> None:

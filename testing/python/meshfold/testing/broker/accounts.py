@@ -54,6 +54,8 @@ class Accounts:
             raise ValueError("no account has signed the login")
         if 0 < login.expires_s < int(time.time()):
             raise ValueError("the login has expired")
+        if login.nats.bearer_token:
+            raise ValueError("the accounts of a mesh take no bearer tokens")
         if account.revokes(login):
             raise ValueError("the login is revoked")
         verify(login.key, signature, nonce.encode())

@@ -37,6 +37,7 @@ class _Details(msgspec.Struct, frozen=True):
     #: user key -> seconds since 1970
     revocations: dict[str, int] = {}
     issuer_account: str = ""
+    bearer_token: bool = False
     pub: SubjectRule = SubjectRule()
     sub: SubjectRule = SubjectRule()
     resp: Responses | None = None
