@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 from meshfold.core import Graph
 from meshfold.core.errors import FrameRejected, StoreUnavailable, TransportTimeout
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.protocol.store import Anchor, StoreSummary
-from meshfold.mesh.store import Position, Retention, StoredBatch
+from meshfold.mesh.store import Position, Retention
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.local_store import LocalStore, OutboxTotals
 from meshfold.mesh.store.row_log import BLOCK_BYTES, Row
@@ -135,7 +136,7 @@ async def test_calls_of_a_local_store_keep_their_order_behind_a_cancelled_write(
     assert await after_a_crash(folder) == rows[2:]
 
 
-def table(batches: list[StoredBatch]) -> Values:
+def table(batches: list[Batch]) -> Values:
     position = Position()
     values = Values(position)
     for batch in batches:
@@ -148,7 +149,7 @@ def table(batches: list[StoredBatch]) -> Values:
 def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
     for seed in range(300):
         chance = random.Random(seed)
-        log = list[StoredBatch]()
+        log = list[Batch]()
         model = dict[str, tuple[bytes, int]]()
         graphs = [Graph(producer=bytes([n]) * 8, incarnation=bytes(8)) for n in range(3)]
         taps = [graph.links.tap(COUNTS) for graph in graphs]
@@ -163,7 +164,7 @@ def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
                 model[key] = batch.producer, event.seq
             ids = batch.producer, batch.producer, batch.incarnation
             log.append(
-                StoredBatch(
+                Batch(
                     seq,
                     COUNTS,
                     *ids,
@@ -178,7 +179,7 @@ def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
         trimmed, made, arrives = sorted(chance.randint(0, len(log)) for _ in range(3))
         base = table(log[:made])
         parts = [
-            StoredBatch(0, COUNTS, b"", b"", b"", 1, 1, SNAPSHOT_SCHEMA, one.meta, one.payload, base.token)
+            Batch(0, COUNTS, b"", b"", b"", 1, 1, SNAPSHOT_SCHEMA, one.meta, one.payload, base.token)
             for one in base.snapshot()
         ]
         found = table([*log[trimmed:arrives], *parts, *log[arrives:]])

@@ -1,4 +1,4 @@
-"""`Feed`: puts opened batches and retained values into the graph. It converts older schemas, adds taints, and counts."""
+"""`Feed`: puts opened batches and retained values into the graph. It counts them, and what is refused."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from meshfold._native import wall_ns
 from meshfold.core import Graph, Inlet, Route
 from meshfold.core.errors import (
     DecodeError,
-    FrameRejected,
     SchemaMismatch,
     TaintExceeded,
     WouldBlock,
 )
 from meshfold.core.links.inlet import InletReceipt
 from meshfold.core.model.registry import Taint
-from meshfold.core.schema import rewrite_payloads
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.live.accounts import LiveAccounts
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.live.catch_up import Producer
+from meshfold.mesh.live.intake import Intake
 from meshfold.mesh.live.retained_client import Retained
 from meshfold.security import Opened
 
@@ -50,21 +50,25 @@ class Feed:
         self._accounts = accounts
         self._reject = reject
         self._with_payloads = with_payloads
-        self._taints = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
+        self.intake = Intake(route, reject)
 
     def push(self, opened: Opened, taints: Sequence[Taint]) -> InletReceipt | None:
         """Push a batch of events into the graph. Return None if it is refused."""
         header = opened.header
+        batch = Batch(
+            seq=0,
+            route=self._route,
+            sender=header.sender_tag,
+            producer=header.sender_tag,
+            incarnation=header.incarnation,
+            first_seq=header.first_seq,
+            count=header.n_events,
+            schema_id=header.schema_id,
+            meta=opened.meta,
+            payload=opened.payload,
+        )
         try:
-            taken = self._inlet.push(
-                opened.meta,
-                self._upcast(header.schema_id, opened.payload),
-                producer=header.sender_tag,
-                incarnation=header.incarnation,
-                taints=(*self._taints, *taints),
-            )
-        except FrameRejected as error:
-            self._reject(error.reason, self._route.text)
+            taken = self.intake.push(self._inlet, batch, taints)
         except DecodeError:
             self._reject("batch", self._route.text)
         except SchemaMismatch:
@@ -99,7 +103,10 @@ class Feed:
             events = [event for event in events if event.seq < next_seq]
             missing = self._not_latest(producer, {event.seq for event in events if event.seq >= attach})
         batches = [
-            (event.meta, self._upcast(retained.schema_id, event.payload) if self._with_payloads else None)
+            (
+                event.meta,
+                self.intake.convert(retained.schema_id, event.payload) if self._with_payloads else None,
+            )
             for event in events
         ]
         self._inlet.push_retained(
@@ -107,7 +114,7 @@ class Feed:
             producer=producer.tag,
             incarnation=producer.incarnation,
             next_seq=next_seq,
-            taints=(*self._taints, *taints),
+            taints=(*self.intake.taints, *taints),
         )
         self._accounts.refetched(producer, len(missing - self._not_latest(producer, missing)))
         if retained.began is not None:
@@ -120,25 +127,3 @@ class Feed:
         """Return those event numbers of a producer that are not the latest of a key in this graph."""
         latest = self._graph.latest_by_key(self._route).values() if numbers else ()
         return numbers - {event.seq for event in latest if (event.producer, event.incarnation) == producer}
-
-    def _upcast(self, identity: bytes, payload: bytes | None) -> bytes | None:
-        """Convert payloads of an older schema version. One that its upcaster refuses is counted, and has no value here."""
-        schema = self._route.schema
-        if identity == schema.id:
-            return payload
-        if identity not in schema.upcasters:
-            raise FrameRejected("schema", f"frame of schema {identity.hex()}")
-
-        def upcast(data: bytes) -> bytes | None:
-            try:
-                return schema.upcast(identity, data)
-            except DecodeError:
-                self._reject("schema", self._route.text)
-                return None
-
-        return payload if payload is None else rewrite_payloads(payload, upcast)
-
-    def reads(self, schema_id: bytes) -> bool:
-        """Whether the route has this schema, or converts events of it."""
-        schema = self._route.schema
-        return schema_id == schema.id or schema_id in schema.upcasters

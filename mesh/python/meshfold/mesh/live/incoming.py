@@ -228,7 +228,7 @@ class IncomingBridge(Bridge):
         return False
 
     def _apply(self, producer: Producer, tally: Tally) -> None:
-        if self._state == "starting" and not self._feed.reads(tally.schema_id):
+        if self._state == "starting" and not self._feed.intake.reads(tally.schema_id):
             self._fail(
                 SchemaMismatch(
                     f"{self.route.text} is shared with another schema than the one declared here",

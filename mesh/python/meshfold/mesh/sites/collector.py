@@ -11,7 +11,6 @@ import msgspec
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action
-from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
@@ -22,9 +21,10 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.sites.messages import encode, events_of
 from meshfold.mesh.sites.mirror import unwrap
 from meshfold.mesh.sites.vouchers import Vouchers
-from meshfold.mesh.store import Follower, Position
-from meshfold.mesh.store.entry_reader import StreamMessage
+from meshfold.mesh.store import Position
+from meshfold.mesh.store.frames import StoredFrame, StoredFrames
 from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.numbering import Numbering
 from meshfold.security import Header
 from meshfold.security.epochs import unpack_vector
 
@@ -43,7 +43,7 @@ class _Place(msgspec.Struct, array_like=True):
     skipped: int = 0
 
 
-class Collector(Follower):
+class Collector:
     """Collects the frames of one route. After an error or a cancellation, make a new one from the last `place`.
 
     :param recipient: the record of the other site's voters
@@ -56,7 +56,6 @@ class Collector(Follower):
         trust: MeshTrust,
         sealing: Sealing,
         refusals: Refusals,
-        policy_sync: PolicySync,
         voters: VoterClient,
         log: DurableLog,
         route: Route[Any],
@@ -66,17 +65,13 @@ class Collector(Follower):
     ) -> None:
         self._place = msgspec.msgpack.decode(place, type=_Place) if place else _Place()
         position = self._place.store
-        super().__init__(
-            me,
-            trust,
-            sealing,
-            refusals,
-            policy_sync,
-            log.proofs,
-            log.entries([route], position),
-            [route],
-            position,
-        )
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._refusals = refusals
+        self.entries = log.entries([route], position)
+        self._numbering = Numbering(position, refusals.reject)
+        self._frames = StoredFrames(self.entries, [route], self._numbering, refusals.reject)
         self._log = log
         self._route = route
         self._recipient = recipient
@@ -96,18 +91,30 @@ class Collector(Follower):
         """Events that are missing between the collected ones."""
         return self._place.skipped
 
-    def _action(self, route: Route[Any]) -> Action:
-        return Action.REPLAY_READ
+    @property
+    def caught_up(self) -> bool:
+        """Whether nothing was stored behind the last frame when that was sent."""
+        return self._frames.caught_up
 
-    async def _take(self, entry: StreamMessage, route: Route[Any], frame: bytes) -> None:
+    async def aclose(self) -> None:
+        """Stop reading. Idempotent."""
+        await self.entries.close()
+
+    async def _take(self, stored: StoredFrame) -> None:
+        entry, route, frame = stored
+        self._trust.require(Action.REPLAY_READ, route)
         opener = self._sealing.opener
         tag = Header.parse(frame).sender_tag
         if not is_mirror(route.address):
             opener.verify_stored(
-                route.addr, frame, await self._proofs.writer(route.addr, tag, entry), route.secrecy
+                route.addr, frame, await self._log.proofs.writer(route.addr, tag, entry), route.secrecy
             )
             self._found.append((b"", frame))
-        elif tag != self._me.identity.tag and (batch := await super()._take(entry, route, frame)) is not None:
+        elif (
+            tag != self._me.identity.tag
+            and (batch := await self._log.opener.take(stored, Action.REPLAY_READ, self._numbering))
+            is not None
+        ):
             mirrored = unwrap(batch)
             voucher = self._vouchers.check(mirrored.voucher)
             if mirrored.fingerprint not in ("", voucher.fingerprint):
@@ -130,11 +137,11 @@ class Collector(Follower):
 
         Raises as `Follower.next` and `Vouchers.write`.
         """
-        await self.poll()
+        await self._frames.poll(self._take)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(linger_s) as linger:
                 while self._found and self._found_bytes < PARCEL_BYTES and not linger.expired():
-                    await self.poll()
+                    await self._frames.poll(self._take)
         collected = self._found
         self._found = []
         self._found_bytes = 0

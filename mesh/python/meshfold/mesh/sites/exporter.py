@@ -84,7 +84,7 @@ class LaneExporter:
         peer = settings.their_voters, settings.theirs.fingerprint
         if self._waits_in_store():
             return
-        async with self._collector(self._route, lane.place, *peer) as collector:
+        async with contextlib.aclosing(self._collector(self._route, lane.place, *peer)) as collector:
             while not (collector.caught_up and self._waits_in_store()):
                 if (
                     lane.head.size_bytes - max(lane.floor.size_bytes, lane.theirs.size_bytes)

@@ -13,6 +13,7 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import DecodeError, EncodeError, QueueFull, WiringError, WouldBlock
 from meshfold.core.model.registry import Action, Taint
 from meshfold.mesh.live import Bridge
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.audit_log import PENDING_EACH_MAX
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.refusals import Refusals
@@ -20,7 +21,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.sites.merge_rules import Merged, Written, merge
-from meshfold.mesh.store import Position, StoredBatch
+from meshfold.mesh.store import Position
 from meshfold.mesh.store.latest import LatestRead
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.source import Source
@@ -69,7 +70,7 @@ class _SiteValues(LatestRead):
         self._wake()
 
     async def _deliver(
-        self, batch: StoredBatch, skip: int = 0, taints: Sequence[Taint] = (), *, keep: bool = True
+        self, batch: Batch, skip: int = 0, taints: Sequence[Taint] = (), *, keep: bool = True
     ) -> None:
         values = Values(Position())
         reject = self._refusals.reject
@@ -85,14 +86,11 @@ class _SiteValues(LatestRead):
                 self.changed.add(event.key)
         self._wake()
 
-    def _decode(self, value: StoredBatch) -> Event[Any] | None:
+    def _decode(self, value: Batch) -> Event[Any] | None:
         ids = (value.producer, value.incarnation)
-        payload = value.upcast(self._refusals.reject)
         self._decoder.expect(*ids, value.first_seq - 1)
         try:
-            taken = self._decoder.push(
-                value.meta, payload, producer=ids[0], incarnation=ids[1], taints=self._taints
-            )
+            taken = self._intake.push(self._decoder, value)
             event = self._decoding_graph.latest(self.route)
             if not taken.delivered or event is None or event.payload is None:
                 return None

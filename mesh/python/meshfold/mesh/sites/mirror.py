@@ -8,8 +8,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from meshfold.core.errors import FrameRejected
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.sites.messages import Parcel, encode
-from meshfold.mesh.store import Sections, StoredBatch
+from meshfold.mesh.store import Sections
 from meshfold.mesh.store.entry import unpack
 from meshfold.security.frame import HEADER_BYTES, SIGNATURE_BYTES, Header
 
@@ -52,7 +53,7 @@ def wrap(
     return Sections(number, 1, encode(meta), encode([payload for _, payload in parts if payloads]))
 
 
-def unwrap(batch: StoredBatch) -> Mirrored:
+def unwrap(batch: Batch) -> Mirrored:
     """Return the frames of a batch. A reader of payloads gets whole frames, and so none of those that came without.
 
     :raises FrameRejected: with reason `decode` if it is malformed

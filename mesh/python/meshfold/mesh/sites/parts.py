@@ -23,7 +23,7 @@ from meshfold.mesh.sites.folder import LinkSettings
 from meshfold.mesh.sites.journal import LinkJournal
 from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.merge import Merge
-from meshfold.mesh.sites.reader import SiteFollower, SiteSource
+from meshfold.mesh.sites.reader import SiteBatches, SiteSource
 from meshfold.mesh.store.routes import DurableRoutes
 from meshfold.mesh.store.source import Source
 from meshfold.security import Identity
@@ -49,16 +49,14 @@ class Parts:
 
     def source(self, route: Route[Any], site: str) -> SiteSource:
         """Return a route of another site, for a reader. Raises as `SiteSource`."""
-        follower = partial(
-            SiteFollower,
-            self.me,
+        batches = partial(
+            SiteBatches,
             self.trust,
             self.sealing,
             self.records.refusals,
-            self.policy_sync,
             self.voter_client,
         )
-        return SiteSource(self.trust, self.durable.log, follower, route, site)
+        return SiteSource(self.trust, self.durable.log, batches, route, site)
 
     def merge(self, scope: Scope, route: Route[Any], sites: Sequence[str | None], into: Route[Any]) -> Merge:
         """Begin a merge; see `Node.merge`."""
@@ -79,7 +77,6 @@ class Parts:
             self.trust,
             self.sealing,
             self.records.refusals,
-            self.policy_sync,
             self.voter_client,
             log,
         )

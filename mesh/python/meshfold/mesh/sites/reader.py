@@ -12,11 +12,10 @@ import msgspec
 
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, WiringError
-from meshfold.core.model.registry import Action, FrameKind
-from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.core.model.registry import Action
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.sealing import Sealing
-from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.protocol.store import RouteState
@@ -24,15 +23,16 @@ from meshfold.mesh.protocol.vouchers import OpenVoucher
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.sites.mirror import unwrap
 from meshfold.mesh.sites.vouchers import Vouchers
-from meshfold.mesh.store import Follower, Position, StoredBatch
+from meshfold.mesh.store import Follower, Position
 from meshfold.mesh.store.entry import EntryHeader, is_for_reader
-from meshfold.mesh.store.entry_reader import StreamMessage
-from meshfold.mesh.store.follower import TURN_FRAMES
+from meshfold.mesh.store.entry_reader import Lag, StreamMessage
+from meshfold.mesh.store.frames import TURN_FRAMES
 from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.numbering import Numbering
 from meshfold.security import Header
 from meshfold.security.voucher import Voucher
 
-__all__ = ("SiteFollower", "SiteSource")
+__all__ = ("SiteBatches", "SiteSource")
 
 #: Fencing tokens are checked against the vouchers.
 ANY_TOKEN: Final = 2**64
@@ -41,7 +41,7 @@ ANY_TOKEN: Final = 2**64
 class SiteSource:
     """One route of another site. Implements `meshfold.mesh.store.source.Source`.
 
-    :param follower: creates a `SiteFollower` from its last two arguments
+    :param batches: creates a `SiteBatches` from its last two arguments
     :param site: its name, or `NAME@FINGERPRINT`
     :raises ConfigError: if the name is invalid
     :raises GrantDenied: if this node may not read the route's mirror
@@ -51,12 +51,12 @@ class SiteSource:
         self,
         trust: MeshTrust,
         log: DurableLog,
-        follower: Callable[[SiteSource, Position], Follower],
+        batches: Callable[[SiteSource, Position], SiteBatches],
         route: Route[Any],
         site: str,
     ) -> None:
         self._trust = trust
-        self._follower = follower
+        self._batches = batches
         self.log = log
         self.route = route
         self.name, pinned, fingerprint = site.partition("@")
@@ -72,7 +72,7 @@ class SiteSource:
 
     def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
         """Return a reader of the original batches."""
-        return self._follower(self, position or Position())
+        return Follower(self._batches(self, position or Position()))
 
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return the state of the mirror."""
@@ -85,47 +85,57 @@ class SiteSource:
         """Do nothing: the link has told the producer."""
 
 
-class SiteFollower(Follower):
-    """Opens the original batches. Its position has the place in this mesh's stream, and the event numbers of the other site."""
+class SiteBatches:
+    """Opens the original batches. Implements `meshfold.mesh.store.follower.Batches`.
+
+    Its position has the place in this mesh's stream, and the event numbers of the other site.
+    """
 
     def __init__(
         self,
-        me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,
         refusals: Refusals,
-        policy_sync: PolicySync,
         voters: VoterClient,
         source: SiteSource,
         position: Position,
     ) -> None:
         self._source = source
         self._parcels = source.log.follow([source.mirror], Position(position.anchor, position.since_ns))
-        super().__init__(
-            me, trust, sealing, refusals, policy_sync, source.log.proofs, self._parcels.entries, [], position
-        )
+        self._trust = trust
+        self._sealing = sealing
+        self._refusals = refusals
+        self.entries = self._parcels.entries
+        self.numbering = Numbering(position, refusals.reject)
+        self._loss_reason = "link_loss"
         self._waiting: deque[tuple[StreamMessage, Voucher, bytes]] = deque()
         self._vouchers = Vouchers(voters)
         self._payloads = False
 
     @property
     def caught_up(self) -> bool:
+        """See `Follower.caught_up`."""
         return self._parcels.caught_up and not self._waiting
 
-    async def poll(self) -> StoredBatch | None:
+    def lag(self) -> Lag:
+        """See `Follower.lag`."""
+        return self.entries.lag()
+
+    async def poll(self) -> Batch | None:
+        """See `Follower.poll`."""
         if self._waiting and not len(self._waiting) % TURN_FRAMES:
             await asyncio.sleep(0)
         self._trust.require(Action.PAYLOAD_OPEN if self._payloads else Action.META_READ, self._source.mirror)
         try:
             if not self._waiting and (batch := await self._parcels.poll()) is not None:
                 self._unwrap(batch)
-            self.position.since_ns = self._parcels.position.since_ns
+            self.numbering.position.since_ns = self._parcels.position.since_ns
             return await self._open_next() if self._waiting else None
         except FrameRejected as error:
             self._refusals.reject(error.reason, self._source.mirror.text)
             return None
 
-    def _unwrap(self, batch: StoredBatch) -> None:
+    def _unwrap(self, batch: Batch) -> None:
         source = self._source
         mirrored = unwrap(batch)
         if mirrored.fingerprint and source.fingerprint not in (None, mirrored.fingerprint):
@@ -142,10 +152,10 @@ class SiteFollower(Follower):
             raise FrameRejected("route", "the voucher is about another route")
         entry = StreamMessage(anchor.seq, anchor.time_ns, "", b"", {}, 0)
         self._payloads = batch.payload is not None
-        self.loss_reason = "site_expired" if mirrored.after_gap else "link_loss"
+        self._loss_reason = "site_expired" if mirrored.after_gap else "link_loss"
         self._waiting.extend((entry, voucher, frame) for frame in mirrored.frames)
 
-    async def _open_next(self) -> StoredBatch | None:
+    async def _open_next(self) -> Batch | None:
         entry, voucher, frame = self._waiting[0]
         try:
             keys = await self._vouchers.open(
@@ -157,12 +167,12 @@ class SiteFollower(Follower):
         self._waiting.popleft()
         batch = self._decrypt(entry, voucher, keys, frame)
         if not self._waiting:
-            self._finish(entry)
+            self.numbering.finish(entry)
         return batch
 
     def _decrypt(
         self, entry: StreamMessage, voucher: Voucher, keys: dict[str, bytes], frame: bytes
-    ) -> StoredBatch | None:
+    ) -> Batch | None:
         header = Header.parse(frame)
         route = self._source.route
         payloads = self._payloads
@@ -178,9 +188,10 @@ class SiteFollower(Follower):
             form="d" if payloads else "m",
         )
         self._trust.directory.note_foreign(voucher.producer, self._source.name)
-        whole = self._reassemble(route, opened) if header.kind is FrameKind.CHUNK else opened
+        whole = self.numbering.whole(route, opened)
         if whole is None:
             return None
         if voucher.token is not None and EntryHeader.unwrap(whole.meta)[0].token > voucher.token:
             raise FrameRejected("fence", "nobody has won that token")
-        return self._note(entry, route, whole)
+        batch = self.numbering.add(entry, route, whole)
+        return batch and msgspec.structs.replace(batch, loss_reason=self._loss_reason)

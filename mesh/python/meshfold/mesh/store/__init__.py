@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from meshfold.mesh.protocol.store import Retention
     from meshfold.mesh.store.entry import Origin, Sections
-    from meshfold.mesh.store.follower import Follower, StoredBatch
+    from meshfold.mesh.store.follower import Follower
     from meshfold.mesh.store.log import DurableLog
     from meshfold.mesh.store.position import Position
 
-__all__ = ("DurableLog", "Follower", "Origin", "Position", "Retention", "Sections", "StoredBatch")
+__all__ = ("DurableLog", "Follower", "Origin", "Position", "Retention", "Sections")
 
 _HOMES: Final = {
     "DurableLog": "meshfold.mesh.store.log",
@@ -22,7 +22,6 @@ _HOMES: Final = {
     "Position": "meshfold.mesh.store.position",
     "Retention": "meshfold.mesh.protocol.store",
     "Sections": "meshfold.mesh.store.entry",
-    "StoredBatch": "meshfold.mesh.store.follower",
 }
 
 if not TYPE_CHECKING:

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.live.rate import RateMeter
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store.entry_reader import Lag
-from meshfold.mesh.store.follower import StoredBatch
 from meshfold.mesh.store.sealing_queue import TAP_EVENTS_MAX
 
 __all__ = ("Account", "Accounts")
@@ -58,7 +58,7 @@ class Accounts:
         self._accounts: dict[tuple[bytes, bytes], Account] = {}
         self.rate = RateMeter(now_ns)
 
-    def of(self, batch: StoredBatch) -> Account:
+    def of(self, batch: Batch) -> Account:
         """Return the account of a batch's incarnation."""
         ids = batch.producer, batch.incarnation
         account = self._accounts[ids] = self._accounts.pop(ids) if ids in self._accounts else Account()

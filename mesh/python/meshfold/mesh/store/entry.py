@@ -26,10 +26,10 @@ __all__ = (
     "ENTRY_BYTES_MAX",
     "LABEL_HEADER",
     "SNAPSHOT_SCHEMA",
-    "Batch",
     "EntryHeader",
     "Label",
     "Origin",
+    "Sealable",
     "Sections",
     "events_in",
     "fill_entries",
@@ -50,7 +50,7 @@ _LABEL: Final = struct.Struct(">8sQQI32s")
 _ENVELOPE: Final = struct.Struct(">QB")
 
 
-class Batch(Protocol):
+class Sealable(Protocol):
     """Consecutive events in two sections, as a tap returns them."""
 
     @property
@@ -76,7 +76,7 @@ class Batch(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Sections:
-    """A `Batch` of any bytes."""
+    """A `Sealable` of any bytes."""
 
     first_seq: int
     count: int

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
 
 from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Taint
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.downstream import Marks, poll_until
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
-from meshfold.mesh.store.follower import Follower, StoredBatch
+from meshfold.mesh.store.follower import Follower
 from meshfold.mesh.store.incoming import DurableRead
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.position import Position
@@ -72,7 +74,7 @@ class HistoryRead(DurableRead):
         #: whether the position is ahead of the graph
         self._ahead = False
         #: the batch that is being delivered, with the anchor and the number of frames before it
-        self._partial: tuple[StoredBatch, Anchor, int] | None = None
+        self._partial: tuple[Batch, Anchor, int] | None = None
         #: `since`, until that event was found
         self._seeking = options.since if options.since == "last" or isinstance(options.since, int) else None
         #: whether an earlier run may have delivered the next events; it ends when this one has caught up
@@ -144,7 +146,7 @@ class HistoryRead(DurableRead):
         since = self._seeking
         if since is None:
             return
-        start: StoredBatch | None = None
+        start: Batch | None = None
         anchor = follower.position.anchor
         if isinstance(since, int):
             while start is None or start.last_seq < since:
@@ -186,7 +188,7 @@ class HistoryRead(DurableRead):
                 self._partial = (batch, anchor, self._frames) if self._in_cut else None
                 await self._take(batch)
 
-    async def _take(self, batch: StoredBatch) -> None:
+    async def _take(self, batch: Batch) -> None:
         # It stays set after an error, so that no position behind this batch is saved.
         self._ahead = self._partial is None
         taints = [Taint.DELIVERY_DUPLICATED] if self._redelivers else []
@@ -194,7 +196,6 @@ class HistoryRead(DurableRead):
             self._drop(batch, await self._why_missing(batch), batch.missed)
         if batch.late:
             self._drop(batch, "link_loss", -batch.count)
-            taints.append(Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
         await self._deliver(batch, batch.seen, taints)
         self._ahead = False
         self._partial = None
@@ -203,13 +204,12 @@ class HistoryRead(DurableRead):
         elif self.options.name is not None and self._unsaved is None:
             self._propose()
 
-    async def _why_missing(self, batch: StoredBatch) -> str:
+    async def _why_missing(self, batch: Batch) -> str:
         with contextlib.suppress(MeshfoldError):
             state = await self._log.state(self.route)
             if state is not None and state.expired_seq > batch.previous_seq:
                 return "expired"
-        assert self._follower is not None
-        return self._follower.loss_reason
+        return batch.loss_reason
 
     def notes(self, *, final: bool = False) -> dict[str, bytes]:
         """The position, to be written. There is none before `since` was found."""

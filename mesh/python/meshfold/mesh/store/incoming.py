@@ -16,12 +16,14 @@ from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch, Tai
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.live.base import Bridge
+from meshfold.mesh.live.batch import Batch
+from meshfold.mesh.live.intake import Intake
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store.accounts import Accounts
 from meshfold.mesh.store.downstream import Downstream
 from meshfold.mesh.store.entry_reader import Lag
-from meshfold.mesh.store.follower import Follower, StoredBatch
+from meshfold.mesh.store.follower import Follower
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.source import Source
@@ -58,7 +60,7 @@ class DurableRead(Bridge):
         self._inlet.on_room = self._on_credit
         streams = options.contract == "at_least_once"
         self._downstream = Downstream(graph, route, streams=streams)
-        self._taints = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
+        self._intake = Intake(route, refusals.reject)
         self._accounts = Accounts(route.text, clock.mono_ns(), partial(forget_producer, graph, route))
         self._delivered = self._frames = 0
         self._dropped: Counter[str] = Counter()
@@ -106,12 +108,12 @@ class DurableRead(Bridge):
     def _on_credit(self) -> None:
         self._scope.call_soon_threadsafe(self._credit.set)
 
-    def _drop(self, batch: StoredBatch, reason: str, count: int) -> None:
+    def _drop(self, batch: Batch, reason: str, count: int) -> None:
         """Count events of a batch's incarnation as dropped. A negative count takes that back."""
         self._dropped[reason] += self._accounts.of(batch).drop(reason, count)
 
     async def _deliver(
-        self, batch: StoredBatch, skip: int = 0, taints: Sequence[Taint] = (), *, keep: bool = True
+        self, batch: Batch, skip: int = 0, taints: Sequence[Taint] = (), *, keep: bool = True
     ) -> None:
         """Push a batch without its first `skip` events. Return when the graph has processed all.
 
@@ -131,13 +133,7 @@ class DurableRead(Bridge):
             self._inlet.expect(*ids, before_seq)
         async with self._downstream.delivering(keep=keep):
             try:
-                taken = self._inlet.push(
-                    batch.meta,
-                    batch.upcast(self._refusals.reject),
-                    producer=ids[0],
-                    incarnation=ids[1],
-                    taints=(*self._taints, *taints),
-                )
+                taken = self._intake.push(self._inlet, batch, taints)
             except DecodeError:
                 self._refusals.reject("batch", self.route.text)
                 self._drop(batch, "link_loss", batch.count - skip)
@@ -194,8 +190,10 @@ class DurableRead(Bridge):
         return {
             "frames": self._frames,
             "delivered": self._delivered - held,
-            "dropped": dict(self._dropped + Counter(epoch_unknown=follower.unreadable if follower else 0)),
-            "duplicates": follower.duplicates if follower else 0,
+            "dropped": dict(
+                self._dropped + Counter(epoch_unknown=follower.numbering.unreadable if follower else 0)
+            ),
+            "duplicates": follower.numbering.duplicates if follower else 0,
             "held": held,
             "caught_up": follower is not None and follower.caught_up and not held,
         }

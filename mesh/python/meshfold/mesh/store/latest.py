@@ -9,9 +9,10 @@ from meshfold.core import Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, GrantDenied
 from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
-from meshfold.mesh.store.follower import Follower, StoredBatch
+from meshfold.mesh.store.follower import Follower
 from meshfold.mesh.store.incoming import DurableRead
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.position import Position
@@ -81,7 +82,7 @@ class LatestRead(DurableRead):
                 except FrameRejected as error:
                     self._refusals.reject(error.reason, self.route.text)
 
-    async def _take(self, follower: Follower, batch: StoredBatch) -> bool:
+    async def _take(self, follower: Follower, batch: Batch) -> bool:
         """Apply a new batch. Return False if the values have to be loaded again."""
         if batch.late or batch.missed:
             self._drop(batch, "coalesced", batch.missed)

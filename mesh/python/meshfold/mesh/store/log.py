@@ -52,10 +52,11 @@ from meshfold.mesh.protocol.store import (
 )
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.store.entry import Batch, EntryHeader, Origin, events_in, fill_entries, pack
+from meshfold.mesh.store.entry import EntryHeader, Origin, Sealable, events_in, fill_entries, pack
 from meshfold.mesh.store.entry_reader import RETRY_S, EntryReader
-from meshfold.mesh.store.follower import KEY_POLL_S, Follower, key_is_gone
+from meshfold.mesh.store.follower import Follower, MeshBatches
 from meshfold.mesh.store.jetstream import JetStream
+from meshfold.mesh.store.opening import KEY_POLL_S, StoredOpener, key_is_gone
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
 from meshfold.security import Header, Identity, Opened
@@ -102,6 +103,7 @@ class DurableLog:
         self._rule = rule
         self.jetstream = JetStream(me, connection)
         self.proofs = Proofs(me.clock, trust.directory, trust.book, voters)
+        self.opener = StoredOpener(me, trust, sealing, policy_sync, self.proofs)
         #: the last query `durable_declare` of each route, and its answer
         self._declared: dict[str, tuple[Declare, Declared]] = {}
         self._generation = "", -GENERATION_MS
@@ -167,7 +169,7 @@ class DurableLog:
     def seal(
         self,
         route: Route[Any],
-        batch: Batch,
+        batch: Sealable,
         stamp: int,
         envelope: EntryHeader,
         schema_id: bytes | None = None,
@@ -254,7 +256,7 @@ class DurableLog:
                 await asyncio.sleep(RETRY_S)
 
     async def append(
-        self, route: Route[Any], batch: Batch, *, origin: Origin | None = None, token: int = 0
+        self, route: Route[Any], batch: Sealable, *, origin: Origin | None = None, token: int = 0
     ) -> int:
         """Seal and store a batch. Return the number of its first entry when the broker has acknowledged all of it.
 
@@ -300,17 +302,8 @@ class DurableLog:
     def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
         """Return a reader of the batches of up to 64 routes. It changes `position` as it reads; None is the first entry."""
         start = position or Position()
-        return Follower(
-            self._me,
-            self._trust,
-            self._sealing,
-            self._records.refusals,
-            self._policy_sync,
-            self.proofs,
-            self.entries(routes, start),
-            routes,
-            start,
-        )
+        entries = self.entries(routes, start)
+        return Follower(MeshBatches(self.opener, self.proofs, self._records.refusals, entries, routes, start))
 
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return what the voters know of a route; None if it is not durable. Raises as `VoterClient.ask`."""

@@ -13,7 +13,7 @@ import msgspec
 
 from meshfold.core import Graph
 from meshfold.core.errors import StoreDamaged
-from meshfold.core.operators.checkpoint import dump_operators, load_operators
+from meshfold.core.operators.graph_state import GraphState, capture_state, restore_state
 
 if TYPE_CHECKING:
     from meshfold.core.actors.spec import Note
@@ -29,22 +29,22 @@ class OperatorStates:
     def __init__(self, graph: Graph) -> None:
         self._graph = graph
         #: the states of each network; None while it runs
-        self._networks: dict[str, dict[str, list[bytes]] | None] = {}
+        self._networks: dict[str, GraphState | None] = {}
         #: for each network that runs, its note, which is saved like an actor without a name
         self._notes: dict[str, Note] = {}
 
-    def _states(self, meanwhile: Callable[[], object] = int) -> dict[str, list[bytes]]:
-        notes: dict[str, list[bytes]] = {}
+    def _states(self, meanwhile: Callable[[], object] = int) -> GraphState:
+        notes: GraphState = {}
 
         def at_once() -> None:
-            notes.update({f"{network}/": [note.save()] for network, note in self._notes.items()})
+            notes.update({f"{network}/": note.save() for network, note in self._notes.items()})
             meanwhile()
 
-        return dump_operators(self._graph, at_once) | notes
+        return capture_state(self._graph, at_once) | notes
 
     def dump(self, meanwhile: Callable[[], object] = int) -> bytes:
-        """Return all states as of one moment. Takes and raises what `dump_operators` does."""
-        own: dict[str, list[bytes]] = {}
+        """Return all states as of one moment. Takes and raises what `capture_state` does."""
+        own: GraphState = {}
         networks = {network: dict(kept or {}) for network, kept in self._networks.items()}
         for name, states in self._states(meanwhile).items():
             network = name.partition("/")[0]
@@ -58,7 +58,7 @@ class OperatorStates:
         :raises WiringError: if a state does not fit its operator
         :raises StoreDamaged: if `dump` did not write the data
         """
-        form = tuple[int, dict[str, list[bytes]], dict[str, dict[str, list[bytes]]]]
+        form = tuple[int, GraphState, dict[str, GraphState]]
         try:
             version, own, networks = msgspec.msgpack.decode(data, type=form)
         except msgspec.MsgspecError:
@@ -70,7 +70,7 @@ class OperatorStates:
                 "the saved states of the operators cannot be read", path="durable.db", offset=0
             )
         self._networks.update(networks)
-        return load_operators(self._graph, own)
+        return restore_state(self._graph, own)
 
     def attach(self, network: str, note: Note, *, restore: bool) -> list[str]:
         """Save the installed actors of a network and its note from now on. Returns and raises as `load`.
@@ -78,9 +78,9 @@ class OperatorStates:
         :param restore: first give them the states that were kept
         """
         kept = dict(self._networks.get(network) or {}) if restore else {}
-        for data in kept.pop(f"{network}/", ()):
+        if (data := kept.pop(f"{network}/", None)) is not None:
             note.load(data)
-        missing = load_operators(self._graph, kept)
+        missing = restore_state(self._graph, kept)
         self._networks[network] = None
         self._notes[network] = note
         return missing

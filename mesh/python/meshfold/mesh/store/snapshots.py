@@ -11,12 +11,13 @@ from typing import Any, Final
 
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, TooLarge
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, EntryHeader, Sections
 from meshfold.mesh.store.entry_reader import RETRY_S
-from meshfold.mesh.store.follower import Follower, StoredBatch
+from meshfold.mesh.store.follower import Follower
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.outbox import Outbox
 from meshfold.mesh.store.source import Source
@@ -29,7 +30,7 @@ __all__ = ("Snapshots", "check_token", "load_values")
 GROWTH_BYTES_MIN: Final = 64 * 1024
 
 
-async def check_token(log: Source, follower: Follower, batch: StoredBatch) -> None:
+async def check_token(log: Source, follower: Follower, batch: Batch) -> None:
     """Return if a writer has shown the token of a batch, or a higher one, to the voters. Waits for them.
 
     :raises FrameRejected: with reason `fence` if none has: an invented token must not lock the leader out
@@ -115,13 +116,13 @@ class Snapshots:
         assert declared is not None
         async with self._log.follow([self._route]) as follower:
             values = await load_values(self._refusals, self._log, follower)
-        if follower.entry_seq:
+        if follower.numbering.entry_seq:
             own = follower.position.sources.get(
                 self._route.addr.tag + me.graph.producer + me.graph.incarnation
             )
             self._size_bytes = await self._queue(values.snapshot(), values.token, own.last if own else 0)
             await self._confirmed()
-            if not await self._log.trim(self._route, follower.entry_seq + 1, declared.generation):
+            if not await self._log.trim(self._route, follower.numbering.entry_seq + 1, declared.generation):
                 return
             await outbox.evict_up_to(replaced)
         self._epochs = epochs

@@ -6,9 +6,9 @@ They only order the outputs of one task, which its former nodes may store again 
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
-from meshfold.mesh.store.follower import StoredBatch
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.store.position import SOURCES_MAX
 
 __all__ = ("TaskTokens",)
@@ -20,7 +20,7 @@ class TaskTokens:
     def __init__(self) -> None:
         self._highest: dict[bytes, int] = {}
 
-    def order(self, batch: StoredBatch) -> StoredBatch:
+    def order(self, batch: Batch) -> Batch:
         """Return the output of a task without its token, and `late` if a later term came first. Other batches stay as they are."""
         if batch.producer == batch.sender:
             return batch

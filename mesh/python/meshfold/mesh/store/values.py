@@ -14,8 +14,8 @@ import msgspec
 
 from meshfold._native import newest_in_batch
 from meshfold.core.errors import FrameRejected
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, Sections
-from meshfold.mesh.store.follower import StoredBatch
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.task_tokens import TaskTokens
 
@@ -48,7 +48,7 @@ class SnapshotPart(msgspec.Struct, array_like=True):
     rows: list[_Row]
 
     @classmethod
-    def of(cls, batch: StoredBatch) -> tuple[SnapshotPart, list[bytes] | list[None]]:
+    def of(cls, batch: Batch) -> tuple[SnapshotPart, list[bytes] | list[None]]:
         """Return the part in a batch, and its payloads.
 
         :raises FrameRejected: with reason `snapshot` if it is malformed
@@ -80,9 +80,9 @@ class Values:
     def __init__(self, position: Position) -> None:
         self._position = position
         #: for each key the newest event of each incarnation, as a batch of its own; the last one wins
-        self._keys: dict[str | None, list[StoredBatch]] = {}
+        self._keys: dict[str | None, list[Batch]] = {}
         #: consecutive batches of one writer: the first, and the newest event of each key. They are merged without a Python loop
-        self._run: StoredBatch | None = None
+        self._run: Batch | None = None
         self._run_rows: dict[str | None, tuple[int, bytes, bytes]] = {}
         self._parts: dict[bytes, set[int]] = {}
         #: the highest fencing token
@@ -90,11 +90,11 @@ class Values:
         #: batches of a follower pass through it before they are applied
         self.tasks = TaskTokens()
 
-    def __iter__(self) -> Iterator[StoredBatch]:
+    def __iter__(self) -> Iterator[Batch]:
         self._end_run()
         return (of_key[-1] for of_key in self._keys.values() if of_key)
 
-    def apply(self, batch: StoredBatch) -> None:
+    def apply(self, batch: Batch) -> None:
         """Apply a batch.
 
         :raises FrameRejected: with reason `batch` or `snapshot` if it is malformed
@@ -105,7 +105,7 @@ class Values:
             self._apply_events(batch)
         self.token = max(self.token, batch.token)
 
-    def _apply_events(self, batch: StoredBatch) -> None:
+    def _apply_events(self, batch: Batch) -> None:
         rows = newest_in_batch(
             batch.meta, batch.payload, batch.route.addr.tag, batch.producer, batch.incarnation
         )
@@ -142,11 +142,11 @@ class Values:
                 ]
             self._keys[key] = known
 
-    def _apply_part(self, batch: StoredBatch) -> None:
+    def _apply_part(self, batch: Batch) -> None:
         part, payloads = SnapshotPart.of(batch)
         self._end_run()
 
-        def is_included(batch: StoredBatch) -> bool:
+        def is_included(batch: Batch) -> bool:
             return part.position.has(batch.source, batch.first_seq, batch.first_seq)
 
         if part.count and part.index + 1 == part.count and batch.token:
@@ -198,8 +198,8 @@ class Values:
         ]
 
 
-def _value(batch: StoredBatch, row: _Row, payload: bytes | None) -> StoredBatch:
-    return StoredBatch(
+def _value(batch: Batch, row: _Row, payload: bytes | None) -> Batch:
+    return Batch(
         seq=batch.seq,
         route=batch.route,
         sender=batch.sender,
@@ -215,7 +215,7 @@ def _value(batch: StoredBatch, row: _Row, payload: bytes | None) -> StoredBatch:
     )
 
 
-def _writer(batch: StoredBatch) -> tuple[bytes, int, bytes, int]:
+def _writer(batch: Batch) -> tuple[bytes, int, bytes, int]:
     # Only one merge rule needs the clock of each value.
     hlc = batch.hlc if batch.route.schema.merge == "last_writer" else 0
     return batch.source, batch.token, batch.schema_id, hlc

@@ -16,7 +16,7 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.committer import Committer
-from meshfold.mesh.store.entry import Batch, EntryHeader
+from meshfold.mesh.store.entry import EntryHeader, Sealable
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.outbox import Outbox
@@ -83,7 +83,7 @@ class RouteWriter:
         self.events += events
         self._committer.wake()
 
-    async def append(self, batch: Batch, envelope: EntryHeader) -> None:
+    async def append(self, batch: Sealable, envelope: EntryHeader) -> None:
         """Seal and queue a batch. Return when the broker has it. If the call is cancelled or fails, it may still be sent.
 
         :raises StoreUnavailable: if the store is full, or the disk fails and the outbox is full

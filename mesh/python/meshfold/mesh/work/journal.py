@@ -11,7 +11,8 @@ import msgspec
 
 from meshfold.consensus import Lease
 from meshfold.core.errors import Fenced, StoreDamaged, TooLarge
-from meshfold.mesh.store import DurableLog, Follower, Origin, Sections, StoredBatch
+from meshfold.mesh.live.batch import Batch
+from meshfold.mesh.store import DurableLog, Follower, Origin, Sections
 from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.records import JournalRecord, JournalState, OutputBatch, next_number
 from meshfold.mesh.work.task import TaskSpec
@@ -143,7 +144,7 @@ class TaskJournal:
                     return counts
         return False
 
-    def _apply(self, batch: StoredBatch) -> bool:
+    def _apply(self, batch: Batch) -> bool:
         try:
             counts = self.state.apply(msgspec.msgpack.decode(batch.payload or b"", type=JournalRecord))
         except msgspec.MsgspecError:

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-import msgspec
-
-from meshfold._native import checkpoint_rows, known_routes, pack_event, published, push_events, restore
+from meshfold._native import known_routes, pack_event, published, push_events, restore
 from meshfold.core import Event, Graph, ManualClock, Route
 from meshfold.core.errors import WiringError
-from meshfold.core.operators.operator import folds_of, restore_operator
+from meshfold.core.operators.graph_state import capture_state, restore_state
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.task import Task, TaskContext, TaskSpec
 
@@ -104,13 +101,11 @@ class OperatorsTask(Task):
 
     def _restore(self, saved: Mapping[str, bytes]) -> None:
         graph = self._graph
-        operators = self._graph.operators()
-        installed = dict(zip(_part_names(operator.name for operator in operators), operators, strict=True))
-        for name, data in saved.items():
-            if name in installed:
-                restore_operator(graph, installed[name].id, msgspec.msgpack.decode(data, type=list[bytes]))
-            elif name.startswith(_OPERATOR):
-                _log.warning("%s no longer has the %s, so its state is dropped", graph.name, name)
+        state = {
+            name.removeprefix(_OPERATOR): data for name, data in saved.items() if name.startswith(_OPERATOR)
+        }
+        for name in restore_state(graph, state):
+            _log.warning("%s no longer has the operator %s, so its state is dropped", graph.name, name)
         for route in self._routes:
             if (event := saved.get(_LATEST + route.address)) is not None:
                 restore(graph, route, [event], 0)
@@ -127,9 +122,7 @@ class OperatorsTask(Task):
         :raises WiringError: if an operator's state cannot be saved, or events were published that would reach nobody
         """
         graph = self._graph
-        rows = checkpoint_rows(graph, lambda number: [fold.save() for fold in folds_of(graph, number)])
-        named = zip(_part_names(name for name, _ in rows), rows, strict=True)
-        parts = {name: msgspec.msgpack.encode(states) for name, (_, states) in named if any(states)}
+        parts = {_OPERATOR + name: data for name, data in capture_state(graph).items()}
         for route in known_routes(graph):
             if route in self._routes and (event := graph.latest(route)) is not None:
                 parts[_LATEST + route.address] = pack_event(event)
@@ -152,11 +145,3 @@ class OperatorsTask(Task):
         if self._wiring.measure is not None:
             for name, value in self._wiring.measure(self._graph).items():
                 self._counters[name] = value
-
-
-def _part_names(operators: Iterable[str]) -> Iterator[str]:
-    """Name the state of each operator. Those with equal names are told apart by their order."""
-    seen: Counter[str] = Counter()
-    for name in operators:
-        seen[name] += 1
-        yield f"{_OPERATOR}{name} #{seen[name]}"

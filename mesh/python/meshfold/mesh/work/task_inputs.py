@@ -6,13 +6,13 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from meshfold._native import batch_events
 from meshfold.core import Event
 from meshfold.core.errors import DecodeError
-from meshfold.core.model.registry import Taint
 from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.live.batch import Batch
+from meshfold.mesh.live.intake import Intake
 from meshfold.mesh.protocol.route_rows import FlowRow
-from meshfold.mesh.store import Follower, StoredBatch
+from meshfold.mesh.store import Follower
 from meshfold.mesh.store.accounts import Accounts
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.work.task import TaskSpec, incomplete_input
@@ -33,11 +33,12 @@ class TaskInputs:
         self._task = spec.name.text
         self._clock = clock
         self._reject = reject
+        self._intakes = {route: Intake(route, reject) for route in spec.inputs}
         self._accounts = {route: Accounts(route.text, clock.mono_ns()) for route in spec.inputs}
         #: events without a key that are counted already
         self._unreadable = 0
 
-    def events(self, batch: StoredBatch, counters: Counter[str]) -> list[Event[Any]]:
+    def events(self, batch: Batch, counters: Counter[str]) -> list[Event[Any]]:
         """Return the new events of a batch, and count what is missing or refused.
 
         :param counters: those of the task
@@ -52,24 +53,20 @@ class TaskInputs:
             stored = self.follower.entries.following.routes.get(route.address)
             expired = stored is not None and stored.expired_seq > batch.previous_seq
             account.drop("expired" if expired else "link_loss", batch.missed)
-        if missed := batch.missed + self.follower.unreadable - self._unreadable:
+        if missed := batch.missed + self.follower.numbering.unreadable - self._unreadable:
             counters["missed"] += missed
             account.drop("epoch_unknown", missed - batch.missed)
-            self._unreadable = self.follower.unreadable
-        taints = [Taint.TRUST_PLAINTEXT] if route.secrecy == "none" else []
+            self._unreadable = self.follower.numbering.unreadable
         if batch.late:
-            taints.append(Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
             counters["recovered"] += new
             account.drop("link_loss", -new)
         try:
-            payload = batch.upcast(self._reject)
-            events = batch_events(route, batch.meta, payload, batch.producer, batch.incarnation, taints)
+            events = self._intakes[route].events(batch)
         except DecodeError:
             self._reject("batch", route.text)
             counters["refused"] += batch.count
             account.drop("link_loss", new)
             return []
-        del events[: batch.seen]
         account.offered += new
         account.delivered += len(events)
         self._accounts[route].rate.note(self._clock.mono_ns(), len(events), None)

@@ -1,0 +1,72 @@
+"""The state of a graph: that of each operator, by name. Checkpoints, cuts and tasks all store this, each in its own place.
+
+`capture_state` takes it as of one moment, and `restore_state` gives it back to the operators with the same names. Operators with equal
+names are told apart by the order in which they were installed: the second is `NAME #2`. One without state has no part.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING
+
+import msgspec
+from meshfold._native import checkpoint_rows, operators
+from meshfold.core.errors import WiringError
+from meshfold.core.operators.operator import folds_of, restore_operator
+
+if TYPE_CHECKING:
+    from meshfold._native import GraphBase
+
+__all__ = ("GraphState", "capture_state", "restore_state")
+
+#: The state of each operator, by its name.
+GraphState = dict[str, bytes]
+
+
+def capture_state(graph: GraphBase, meanwhile: Callable[[], object] = int) -> GraphState:
+    """Return the state of all operators, as of one moment.
+
+    :param meanwhile: called once at that moment, when no thread can make an operator emit
+    :raises WiringError: if the state of an operator cannot be saved, or inside an observer
+    """
+    once = functools.cache(meanwhile)
+
+    def functions(number: int) -> list[bytes]:
+        once()
+        return [fold.save() for fold in folds_of(graph, number)]
+
+    rows = checkpoint_rows(graph, functions)
+    once()
+    named = zip(_numbered(name for name, _ in rows), rows, strict=True)
+    return {name: msgspec.msgpack.encode(stages) for name, (_, stages) in named if any(stages)}
+
+
+def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
+    """Give the operators their state. Return the names in the state that are not installed.
+
+    :raises WiringError: if a part does not fit the operator with its name; the operators before it are restored
+    """
+    installed = operators(graph)
+    numbers = dict(
+        zip(_numbered(info.name for info in installed), (info.id for info in installed), strict=True)
+    )
+    for name, data in state.items():
+        if name in numbers:
+            restore_operator(graph, numbers[name], _stages(name, data))
+    return [name for name in state if name not in numbers]
+
+
+def _stages(name: str, data: bytes) -> list[bytes]:
+    try:
+        return msgspec.msgpack.decode(data, type=list[bytes])
+    except msgspec.MsgspecError as error:
+        raise WiringError(f"the saved state of {name} cannot be read: {error}", item=name) from None
+
+
+def _numbered(names: Iterable[str]) -> Iterator[str]:
+    seen: Counter[str] = Counter()
+    for name in names:
+        seen[name] += 1
+        yield name if seen[name] == 1 else f"{name} #{seen[name]}"

@@ -1,0 +1,92 @@
+"""`Intake`: the one way on which a batch from another node becomes events of this one.
+
+Every reader has an intake for each route: a live bridge, a reader of the store or of another site, and a task. It `convert`s
+payloads to the route's schema and adds taints. Then it can `push` the batch into a graph, or return its `events`.
+
+A call that raises has delivered nothing. What happens to the batch then is up to the reader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from meshfold._native import batch_events
+from meshfold.core import Event, Inlet, Route
+from meshfold.core.errors import DecodeError, SchemaMismatch
+from meshfold.core.links.inlet import InletReceipt
+from meshfold.core.model.registry import Taint
+from meshfold.core.schema import rewrite_payloads
+from meshfold.mesh.live.batch import Batch
+
+__all__ = ("Intake",)
+
+
+class Intake:
+    """Takes in the batches of one route.
+
+    :param reject: counts a refusal, by its reason and its route
+    """
+
+    def __init__(self, route: Route[Any], reject: Callable[[str, str], object]) -> None:
+        self.route = route
+        self._reject = reject
+        #: what every event of this route gets
+        self.taints: tuple[Taint, ...] = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
+
+    def reads(self, schema_id: bytes) -> bool:
+        """Return whether the route has this schema, or converts events of it."""
+        schema = self.route.schema
+        return schema_id == schema.id or schema_id in schema.upcasters
+
+    def convert(self, schema_id: bytes, payload: bytes | None) -> bytes | None:
+        """Return a payload section in the route's schema. A value that cannot be converted is left out, and rejected.
+
+        :raises SchemaMismatch: if the route does not read that schema
+        """
+        schema = self.route.schema
+        if schema_id == schema.id:
+            return payload
+        if not self.reads(schema_id):
+            raise SchemaMismatch(
+                f"{self.route.text} has events of another schema than the one declared here",
+                fix="declare the route with that schema, or accept it as an older version",
+                route=self.route.text,
+                expected=schema.name,
+                found=schema_id.hex(),
+            )
+
+        def upcast(data: bytes) -> bytes | None:
+            try:
+                return schema.upcast(schema_id, data)
+            except DecodeError:
+                self._reject("schema", self.route.text)
+                return None
+
+        return None if payload is None else rewrite_payloads(payload, upcast)
+
+    def push(self, inlet: Inlet, batch: Batch, taints: Sequence[Taint] = ()) -> InletReceipt:
+        """Push a batch into a graph. Raises as `convert` and `Inlet.push`."""
+        return inlet.push(
+            batch.meta,
+            self.convert(batch.schema_id, batch.payload),
+            producer=batch.producer,
+            incarnation=batch.incarnation,
+            taints=self._taints_of(batch, taints),
+        )
+
+    def events(self, batch: Batch, taints: Sequence[Taint] = ()) -> list[Event[Any]]:
+        """Return the events of a batch, without those that an earlier one had.
+
+        :raises SchemaMismatch: as `convert`
+        :raises DecodeError: if the sections are not a batch
+        """
+        payload = self.convert(batch.schema_id, batch.payload)
+        all_taints = list(self._taints_of(batch, taints))
+        events = batch_events(self.route, batch.meta, payload, batch.producer, batch.incarnation, all_taints)
+        return events[batch.seen :]
+
+    def _taints_of(self, batch: Batch, taints: Sequence[Taint]) -> tuple[Taint, ...]:
+        if batch.late:
+            return (*self.taints, *taints, Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
+        return (*self.taints, *taints)

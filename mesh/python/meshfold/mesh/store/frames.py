@@ -1,0 +1,96 @@
+"""`StoredFrames`: the frames of the entries of some routes, in the order of the stream. Nothing in them is verified."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
+
+from meshfold.core import Route
+from meshfold.core.errors import FrameRejected
+from meshfold.mesh.store.entry import unpack
+from meshfold.mesh.store.entry_reader import EntryReader, Lag, StreamMessage
+from meshfold.mesh.store.numbering import Numbering
+
+__all__ = ("TURN_FRAMES", "StoredFrame", "StoredFrames")
+
+T = TypeVar("T")
+
+#: Frames and bytes after which other tasks get a turn.
+TURN_FRAMES: Final = 16
+TURN_BYTES: Final = 256 * 1024
+
+
+class StoredFrame(NamedTuple):
+    """A sealed frame, with its entry and its route."""
+
+    entry: StreamMessage
+    route: Route[Any]
+    data: bytes
+
+
+class StoredFrames:
+    """Hands out one frame after the other. One task at a time may use it.
+
+    :param reject: counts a refusal, by its reason and its route
+    """
+
+    def __init__(
+        self,
+        entries: EntryReader,
+        routes: Sequence[Route[Any]],
+        numbering: Numbering,
+        reject: Callable[[str, str], object],
+    ) -> None:
+        self.entries = entries
+        self._routes = {route.address: route for route in routes}
+        self._numbering = numbering
+        self._reject = reject
+        self._frames: deque[StoredFrame] = deque()
+        self._work = 0
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether nothing was stored behind the last frame when that was sent."""
+        return self.entries.caught_up and not self._frames
+
+    def lag(self) -> Lag:
+        """Return how far the next frame is behind."""
+        return self.entries.lag(len(self._frames))
+
+    async def poll(self, take: Callable[[StoredFrame], Awaitable[T]]) -> T | None:
+        """Call a function with the next frame, and return its result. Return None if no frame has come for a while.
+
+        If the function raises `FrameRejected`, the rest of the entry is refused. After any other error, or if it is cancelled, the
+        next call has the same frame.
+        """
+        if self._work >= TURN_BYTES:
+            self._work = 0
+            await asyncio.sleep(0)
+        self._work += TURN_BYTES // TURN_FRAMES
+        if not self._frames and (delivery := await self.entries.poll()) is not None:
+            self._unpack(delivery)
+        if not self._frames:
+            return None
+        frame = self._frames[0]
+        self._work += len(frame.data)
+        try:
+            result = await take(frame)
+        except FrameRejected as error:
+            self._reject(error.reason, frame.route.text)
+            self._frames.clear()
+            return None
+        self._frames.popleft()
+        if not self._frames:
+            self._numbering.finish(frame.entry)
+        return result
+
+    def _unpack(self, entry: StreamMessage) -> None:
+        try:
+            route = self._routes.get(entry.subject.split(".", 4)[-1])
+            if route is None:
+                raise FrameRejected("route", "an entry of another route")
+            self._frames.extend(StoredFrame(entry, route, frame) for frame in unpack(entry.data))
+        except FrameRejected as error:
+            self._reject(error.reason, entry.subject)

@@ -1,0 +1,125 @@
+"""`StoredOpener`: verifies and opens the stored frames of this mesh. It waits for proofs and keys that can still come."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from meshfold.core import Route
+from meshfold.core.errors import GrantDenied, KeyMissing
+from meshfold.core.model.registry import Action
+from meshfold.mesh.live.batch import Batch
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.store.entry import is_for_reader
+from meshfold.mesh.store.frames import StoredFrame
+from meshfold.mesh.store.numbering import Numbering
+from meshfold.mesh.store.proofs import Proofs
+from meshfold.security import Header, Identity, Keyring, Opened
+from meshfold.security.epochs import unpack_vector
+
+__all__ = ("KEY_POLL_S", "StoredOpener", "key_is_gone")
+
+#: Seconds between two attempts to open a frame whose key is missing.
+KEY_POLL_S: Final = 0.1
+#: Attempts before the key of an earlier epoch counts as not granted, and before an epoch counts as one that does not exist.
+PAST_KEY_ATTEMPTS: Final = 10
+NEXT_KEY_ATTEMPTS: Final = 900
+#: An attempt counts only if the voters were heard within this time.
+VOTERS_HEARD_MS: Final = 15_000
+
+
+def key_is_gone(
+    me: ThisNode, trust: MeshTrust, keyring: Keyring, route: Route[Any], header: Header, attempts: int
+) -> bool:
+    """Whether the epoch of a frame was shredded, or never existed.
+
+    :raises GrantDenied: if it has ended, and this node was not given its key
+    """
+    vector = unpack_vector(header.key_epochs)
+    tokens = route.addr.tokens
+    epochs = keyring.epochs
+    name = me.identity.name
+    if any(raised.shredded and (raised.path, raised.vector) == (tokens, vector) for raised in epochs.raises):
+        return True
+    current = epochs.vector(tokens, me.clock.now_ms())
+    if vector < current and attempts >= PAST_KEY_ATTEMPTS:
+        # A grant to read since a time gives no key that began before, whatever may be replayed.
+        limited = any(
+            trust.book.opens_since(me.identity.tag, action, route.addr)
+            for action in (Action.META_READ, Action.PAYLOAD_OPEN)
+        )
+        reading = " --action META_READ --action PAYLOAD_OPEN" if limited else ""
+        raise GrantDenied(
+            f"{name} may not REPLAY_READ {route.text}: events of policy epoch {header.policy_epoch} are stored"
+            " under a key that was replaced",
+            fix=f"to allow it, run: meshfold grant issue {name} {route.text}{reading} --action REPLAY_READ"
+            f" --caveat epochs=0..{trust.policy_epoch}",
+            principal=name,
+            action="REPLAY_READ",
+            route=route.text,
+            because="no grant includes that key, or it is older than the newest 1,024 that the grants include",
+        )
+    return vector > current and attempts >= NEXT_KEY_ATTEMPTS
+
+
+class StoredOpener:
+    """Opens frames for all readers of one node."""
+
+    def __init__(
+        self, me: ThisNode, trust: MeshTrust, sealing: Sealing, policy_sync: PolicySync, proofs: Proofs
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._policy_sync = policy_sync
+        self._proofs = proofs
+
+    def action_for(self, route: Route[Any]) -> Action:
+        """Return the right with which this node can read the most of a route."""
+        allowed = (
+            action
+            for action in (Action.PAYLOAD_OPEN, Action.OWN)
+            if self._trust.book.probe(self._me.identity.tag, action, route.addr).allowed
+        )
+        return next(allowed, Action.META_READ)
+
+    async def take(self, frame: StoredFrame, action: Action, numbering: Numbering) -> Batch | None:
+        """Return the batch of a frame, if it is whole and new to a reader with this right.
+
+        :raises GrantDenied: if this node does not have the right, or needs REPLAY_READ for the frame
+        :raises FrameRejected: if the frame is not valid, or its writer was not entitled
+        """
+        route = frame.route
+        self._trust.require(action, route)
+        header = Header.parse(frame.data)
+        payloads = action is not Action.META_READ
+        if not is_for_reader(header, payloads=payloads):
+            return None
+        sender = await self._proofs.writer(route.addr, header.sender_tag, frame.entry)
+        opened = await self._open(frame, header, sender, numbering, payloads=payloads)
+        whole = None if opened is None else numbering.whole(route, opened)
+        return None if whole is None else numbering.add(frame.entry, route, whole)
+
+    async def _open(
+        self, frame: StoredFrame, header: Header, sender: Identity, numbering: Numbering, *, payloads: bool
+    ) -> Opened | None:
+        """Open a frame, and wait for its key if that can still come. Return None if it is not needed or never will."""
+        route = frame.route
+        attempts = 0
+        while True:
+            try:
+                return self._sealing.opener.open_stored(
+                    route.addr, frame.data, sender, route.secrecy, payloads=payloads
+                )
+            except KeyMissing:
+                attempts += self._trust.policy.in_grace(self._me.clock.mono_ms(), VOTERS_HEARD_MS)
+            if numbering.has(route, header):
+                return None
+            if key_is_gone(self._me, self._trust, self._sealing.keyring, route, header, attempts):
+                numbering.add_unreadable(route, header)
+                return None
+            self._policy_sync.request_keys()
+            await asyncio.sleep(KEY_POLL_S)
