@@ -37,6 +37,7 @@ nav:
       - guide/alarms.md
       - guide/control.md
       - guide/apps.md
+      - guide/testing.md
       - guide/console.md
       - guide/trace-a-problem.md
       - guide/notebooks.md
@@ -97,6 +98,7 @@ nav:
       - reference/api/mesh.md
       - reference/api/ops.packs.md
       - reference/api/security.md
+      - reference/api/testing.md
   - Reference:
       - reference/commands.md
       - reference/chart-values.md

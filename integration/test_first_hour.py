@@ -26,8 +26,8 @@ def run(*command: str | Path, cwd: Path) -> subprocess.CompletedProcess[str]:
 
 def test_a_new_app_passes_its_tests_and_is_not_overwritten(tmp_path: Path) -> None:
     assert run(*MESHFOLD, "new", "app", cwd=tmp_path).returncode == 0
-    tests = run(sys.executable, "-m", "unittest", cwd=tmp_path / "app")
-    assert tests.returncode == 0 and "Ran 2 tests" in tests.stderr, tests.stderr
+    tests = run(sys.executable, "-m", "pytest", cwd=tmp_path / "app")
+    assert tests.returncode == 0 and "2 passed" in tests.stdout, tests.stdout
     (tmp_path / "app/sensor.py").write_text("mine")
     assert run(*MESHFOLD, "new", "app", cwd=tmp_path).returncode == 2
     assert (tmp_path / "app/sensor.py").read_text() == "mine"

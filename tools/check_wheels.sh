@@ -10,14 +10,17 @@ place=$(mktemp -d)
 trap 'rm -rf "$place"' EXIT
 
 tools/wheels.sh "$place/dist"
+pytest=$(grep -o '^pytest==[^ ]*' requirements/dev.txt)
 if command -v uv >/dev/null && uv --version >/dev/null 2>&1; then
     uv venv --quiet --python .venv/bin/python "$place/venv"
     uv pip install --quiet --python "$place/venv/bin/python" --require-hashes -r requirements/run.txt
     uv pip install --quiet --python "$place/venv/bin/python" --no-deps "$place"/dist/*.whl
+    uv pip install --quiet --python "$place/venv/bin/python" "$pytest"
 else
     .venv/bin/python -m venv "$place/venv"
     "$place/venv/bin/pip" install --quiet --require-hashes -r requirements/run.txt
     "$place/venv/bin/pip" install --quiet --no-deps "$place"/dist/*.whl
+    "$place/venv/bin/pip" install --quiet "$pytest"
 fi
 cd "$place" # Python cannot import modules of the checkout from here
 "$place/venv/bin/python" - <<'PY'
@@ -49,4 +52,4 @@ PY
 "$place/venv/bin/meshfold" up --ui --for 5s --json >"$place/up.json"
 "$place/venv/bin/python" "$root/tools/check_up.py" --short "$place/up.json"
 "$place/venv/bin/meshfold" new app
-(cd app && "$place/venv/bin/python" -m unittest)
+(cd app && "$place/venv/bin/python" -m pytest -q)

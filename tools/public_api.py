@@ -14,9 +14,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LIST = Path("docs/public-api.txt")
-PACKAGES = ("core", "security", "consensus", "mesh", "ops")
+PACKAGES = ("core", "security", "consensus", "mesh", "ops", "testing")
 #: Packages that only Meshfold itself imports from.
-INTERNAL = re.compile(r"meshfold\.(core\.(schema|actors\.)|mesh\.|ops(?!\.packs$))")
+INTERNAL = re.compile(r"meshfold\.(core\.(schema|actors\.)|mesh\.|testing\.|ops(?!\.packs$))")
 
 
 def packages(root: Path) -> Iterator[tuple[str, Path]]:

@@ -2,21 +2,18 @@
 
     python tools/scale.py real 100              a process for each node, and a nats-server
     python tools/scale.py real 3 --routes 1000  the first node shares routes, and the second reads them
-    python tools/scale.py simulated 10000       one process, the simulated broker of the tests, and a simulated clock
+    python tools/scale.py simulated 1000        whole nodes in the simulation of `meshfold.testing`
 
-One of the nodes is the voter. Simulated nodes have real keys and grants, and exchange real heartbeats and policies. They run
-nothing else. The result is one line of JSON.
+One of the nodes is the voter. The result is one line of JSON.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import contextlib
-import gc
-import importlib
 import json
 import os
+import resource
 import subprocess
 import sys
 import tempfile
@@ -24,6 +21,7 @@ import time
 from pathlib import Path
 
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.testing import SimulatedMesh, simulate
 
 NODE = """
 import sys
@@ -106,6 +104,31 @@ def real(mesh: LocalMesh, count: int, routes: int, seconds: float) -> dict[str, 
         }
 
 
+async def simulated(mesh: SimulatedMesh, count: int, seconds: float) -> dict[str, float]:
+    """Run so many nodes for a simulated time. Return the bytes of the messages that they get in each second."""
+    hub = mesh.node("hub")
+    assert hub is not None
+    first, second, *more = (f"n{number}" for number in range(1, count))
+    nodes = [hub, *await mesh.start(first, second, *more)]
+    await mesh.advance(5)
+    before = [node.transport.counters()["bytes_received"] for node in nodes]
+    await mesh.advance(seconds)
+    received = [
+        node.transport.counters()["bytes_received"] - earlier
+        for node, earlier in zip(nodes, before, strict=True)
+    ]
+    reports = [await node.report() for node in nodes]
+    return {
+        "bytes_per_node_s": sum(received) / seconds / count,
+        "voter_bytes_s": received[0] / seconds,
+        "alive": sum(member.alive for member in hub.members() if member.name != hub.name) + 1,
+        "hear_the_voter": sum(
+            any(member.name == hub.name for member in node.members()) for node in nodes[1:]
+        ),
+        "rejected": sum(sum(report.rejected.values()) for report in reports),
+    }
+
+
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
@@ -114,17 +137,15 @@ def main() -> None:
     parser.add_argument("--routes", type=int, default=0)
     parser.add_argument("--seconds", type=float, default=60.0)
     args = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
-        os.environ["MESHFOLD_CONTEXTS"] = folder
-        with LocalMesh(Path(folder) / "mesh") as mesh:
-            if args.kind == "real":
+    if args.kind == "simulated":
+        # Each node has a few files open.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+        figures = simulate(lambda mesh: simulated(mesh, args.nodes, args.seconds))
+    else:
+        with tempfile.TemporaryDirectory() as folder:
+            os.environ["MESHFOLD_CONTEXTS"] = folder
+            with LocalMesh(Path(folder) / "mesh") as mesh:
                 figures = real(mesh, args.nodes, args.routes, args.seconds)
-            else:
-                sys.path.append(str(Path(__file__).parent.parent / "mesh" / "tests" / "support"))
-                simulate = importlib.import_module("idle_mesh").simulate
-                # The collector would examine all nodes, and its time would count for one of them.
-                gc.disable()
-                figures = asyncio.run(simulate(mesh, args.nodes, args.seconds))
     sys.stdout.write(
         json.dumps({"nodes": args.nodes} | {key: round(figure, 4) for key, figure in figures.items()}) + "\n"
     )

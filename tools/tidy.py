@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("core", "security", "consensus", "mesh", "ops")
+PACKAGES = ("core", "security", "consensus", "mesh", "ops", "testing")
 WITH_README = (*PACKAGES, "native", "benchmarks", "examples", "integration", "helm", "tools")
 TOP = Path("mesh/python/meshfold/__init__.py")
 VAGUE_NAMES = ("one", "found")
@@ -281,8 +281,13 @@ def words(root: Path, paths: list[Path]) -> Iterator[str]:
 
 
 def sleeps(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check that tests do not sleep. They wait for a condition or advance a clock; sleep(0) is allowed."""
+    """Check that tests do not sleep. They wait for a condition or advance a clock; sleep(0) is allowed.
+
+    A file that imports `meshfold.testing` may sleep, because that takes only simulated time.
+    """
     for path, tree in trees(root, [path for path in paths if is_test(path)], containing="sleep"):
+        if "from meshfold.testing" in (root / path).read_text(encoding="utf-8"):
+            continue
         for node in ast.walk(tree):
             if not isinstance(node, ast.Call) or not node.args:
                 continue

@@ -8,7 +8,6 @@ from unittest import mock
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from idle_mesh import simulate
 from lying import tally
 from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected
@@ -24,8 +23,10 @@ from meshfold.mesh.presence.heartbeat_stream import (
 from meshfold.mesh.protocol import paging
 from meshfold.mesh.protocol.records import Heartbeat
 from meshfold.security import CLOCK_MS_MAX
+from meshfold.testing import SimulatedMesh
 from msgspec import structs
 from node_parts import parts_of
+from scale import simulated
 from waiting import WAIT_S, until
 
 ROUTES = [route("edge", "line", f"r{number}", schema=Schema.int()) for number in range(3)]
@@ -118,9 +119,11 @@ async def test_a_voter_that_restarts_asks_for_whole_heartbeats(mesh: LocalMesh) 
             await until(lambda: directory.owners(ROUTES[0].address))
 
 
-@pytest.mark.parametrize("count", [5, pytest.param(50, marks=pytest.mark.slow)])
-async def test_the_traffic_of_an_idle_node_does_not_grow_with_the_mesh(mesh: LocalMesh, count: int) -> None:
-    figures = await simulate(mesh, count, 20)
+@pytest.mark.parametrize("count", [5, pytest.param(30, marks=pytest.mark.slow)])
+async def test_the_traffic_of_an_idle_node_does_not_grow_with_the_mesh(
+    simulated_mesh: SimulatedMesh, count: int
+) -> None:
+    figures = await simulated(simulated_mesh, count, 20)
     assert (figures["alive"], figures["hear_the_voter"], figures["rejected"]) == (count, count - 1, 0)
     assert figures["bytes_per_node_s"] < 1500
 

@@ -100,21 +100,6 @@ async def test_an_id_is_forgotten_after_two_minutes(
     assert numbers == [1, 1, 2]
 
 
-async def test_the_shortest_login_is_that_of_a_connected_client(
-    broker: SimulatedBroker, clients: WireClients
-) -> None:
-    await clients.greeted()
-    await clients.connect(expires_s=0)
-    assert broker.broker.shortest_login_s() is None
-    now_s = int(time.time())
-    await clients.connect(issued_s=now_s, expires_s=now_s + 900)
-    short = await clients.connect(issued_s=now_s - 100, expires_s=now_s + 500)
-    assert broker.broker.shortest_login_s() == 600
-    short.send("BYE")
-    await short.until(CLOSED)
-    assert broker.broker.shortest_login_s() == 900
-
-
 async def test_a_call_that_is_not_implemented_is_refused_and_logged(
     broker: SimulatedBroker, clients: WireClients, stream: WireStream, caplog: pytest.LogCaptureFixture
 ) -> None:

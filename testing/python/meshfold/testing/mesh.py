@@ -20,6 +20,7 @@ from meshfold.mesh.member.grace import check_grace
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.apps.runner import App
 from meshfold.ops.cli.status import Status
+from meshfold.security.policy_record import GRACE_MS
 from meshfold.testing.broker import BrokerStore
 from meshfold.testing.commands import CommandFailed, CommandResult, run_on
 from meshfold.testing.durations import Duration, seconds_of
@@ -77,6 +78,7 @@ class SimulatedMesh:
         self._programs: dict[str, Program] = {}
         self._operator = self._add_machine("operator")
         self._first_voter = ""
+        self._grace_ms = GRACE_MS
         sites.append(self)
 
     @classmethod
@@ -97,6 +99,7 @@ class SimulatedMesh:
         self.root_key.parent.mkdir()
         server = self._add_machine("broker")
         self._first_voter = voters[0] if voters else ""
+        self._grace_ms = grace_ms or GRACE_MS
         made = init_mesh(
             self._home,
             RootLock.new_file(self.root_key),
@@ -293,15 +296,14 @@ class SimulatedMesh:
     async def skip(self, duration: Duration) -> None:
         """Step over a long quiet time. Renewals, rotations and expiries happen in their order, and heartbeats are left out.
 
-        All clocks jump by some hours, and the mesh lives for a moment after each jump. A timer that is due fires once, at the
-        end of the jump, so a loop that publishes each second publishes only a few times a day. Leases end, and are won again.
-        The last seconds pass as in `advance`.
+        All clocks jump by eight hours, and the mesh lives for a moment after each jump. With a longer `grace` the jumps are
+        longer, up to three days. A timer that is due fires once, at the end of the jump, so a loop that publishes each second
+        publishes three times a day. Leases end, and are won again. The last 15 s pass as in `advance`.
         """
         self._simulation.check_inside()
         seconds = seconds_of(duration)
         self.timeline.add("test", f"skips {duration}")
-        brokers = [program for program in self._all_programs() if isinstance(program, BrokerProgram)]
-        await skip(self._simulation, brokers, seconds)
+        await skip(self._simulation, seconds, min(site._grace_ms for site in self._sites))
 
     async def until(self, condition: Callable[[], T | None], within: Duration = 60) -> T:
         """Advance until a function returns something true, and return that. It is called every 20 simulated ms.
@@ -366,7 +368,10 @@ class SimulatedMesh:
         return Fault(self.timeline, f"{program.machine.name} paused", program.process.resume)
 
     def fill_disk(self, who: Who) -> Fault:
-        """Fill the disk of a machine: changes of SQLite, `os.write` and `os.fsync` fail there, and so does the broker's store."""
+        """Fill the disk of a machine: changes of SQLite, `os.write` and `os.fsync` fail there.
+
+        A broker that has met a full disk stores nothing more until it is restarted, as the real one.
+        """
         machine = self._program(who).machine
         return self._fault(f"the disk of {machine.name} is full", [(machine.disk_fillers, object())])
 

@@ -6,6 +6,7 @@ import asyncio
 import math
 import signal
 import traceback
+from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +25,7 @@ __all__ = ("BrokerProgram", "NodeProgram", "Program")
 PORT: Final = 4222
 
 
-class Program:
+class Program(ABC):
     """What one machine runs. Each start is a new process."""
 
     def __init__(self, machine: Machine, timeline: Timeline) -> None:
@@ -64,8 +65,9 @@ class Program:
         if process.is_alive:
             self._timeline.add(self.machine.name, "has ended")
 
+    @abstractmethod
     async def _main(self) -> None:
-        raise NotImplementedError
+        """Run until SIGTERM."""
 
 
 class BrokerProgram(Program):
@@ -77,7 +79,6 @@ class BrokerProgram(Program):
     def __init__(self, machine: Machine, timeline: Timeline, accounts: BrokerAccounts | None) -> None:
         super().__init__(machine, timeline)
         self.store = BrokerStore()
-        self.broker: Broker | None = None
         self._accounts = accounts
 
     @staticmethod
@@ -87,13 +88,13 @@ class BrokerProgram(Program):
 
     async def _main(self) -> None:
         loop = asyncio.get_running_loop()
-        self.broker = Broker(self._accounts, self.store)
+        broker = Broker(self._accounts, self.store)
         self.has_started = True
         serving = asyncio.current_task()
         assert serving is not None
         loop.add_signal_handler(signal.SIGTERM, serving.cancel)
         try:
-            await self.broker.serve(self.machine.name, PORT)
+            await broker.serve(self.machine.name, PORT)
         except asyncio.CancelledError:
             # Its sockets close in the next turn.
             await asyncio.sleep(0)

@@ -41,7 +41,7 @@ class Run:
         """
         try:
             result = self.simulation.run(work)
-            self.simulation.run(self.mesh.check_accounting)
+            self.simulation.run(self._check)
             if failures := self.mesh.failures:
                 shown = "\n".join(f"{entry.who}: {entry.text}" for entry in failures[:SHOWN_FAILURES])
                 raise MeshFailed(f"{shown}\nIf the test expects this, call mesh.allow_failures(PATTERN).")
@@ -50,6 +50,10 @@ class Run:
             error.add_note(f"\nThe simulation had the seed {self.mesh.seed}. Its timeline:\n{lines}")
             raise
         return result
+
+    async def _check(self) -> None:
+        await self.mesh.check_accounting()
+        await self.simulation.report_dead_tasks()
 
     def __enter__(self) -> Self:
         return self

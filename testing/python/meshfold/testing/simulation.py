@@ -122,6 +122,14 @@ class Simulation:
         if not self._is_ending:
             self.timeline.add_failure(who, text)
 
+    async def report_dead_tasks(self) -> None:
+        """Add a failure for each task of a living process that has ended with an error which nobody has asked for."""
+        # Its owner may be about to.
+        await asyncio.sleep(END_MOMENT_S)
+        for loop in self._loops():
+            if loop.process.is_running:
+                loop.report_dead_tasks()
+
     def close(self) -> None:
         """End all processes, and remove their folders. Idempotent.
 
@@ -219,7 +227,7 @@ class _LogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if current.process is not None:
             is_failure = record.levelno >= logging.ERROR and record.name.partition(".")[0] == "meshfold"
-            add = self._on_failure if is_failure else self._timeline.add
+            add = self._on_failure if is_failure else self._timeline.add_warning
             add(current.process.machine.name, self.format(record))
 
 

@@ -3,36 +3,41 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from typing import Final
 
+from meshfold.mesh.member.enrolment.local_enrolment import LOGIN_S, extension_ms
 from meshfold.testing.machine.scheduler import nanoseconds
-from meshfold.testing.programs import BrokerProgram
 from meshfold.testing.simulation import Simulation
 
 __all__ = ("skip",)
 
-#: A jump is this part of the life of the shortest login, so that each is renewed before it ends.
-LOGIN_PART: Final = 1 / 4
-JUMP_S_MIN: Final = 3600.0
-JUMP_S_MAX: Final = 6 * 3600.0
+#: A jump is less than a third of the life of a login, which is renewed in its last third.
+LOGIN_PART: Final = 0.33
+#: The other renewals need shorter jumps than the life of a key, which is a week.
+JUMP_S_MAX: Final = 3 * 86_400.0
 #: Seconds of normal life after each jump, and after the last.
-MOMENT_S: Final = 1.0
+MOMENT_S: Final = 0.8
 LAST_S: Final = 15.0
 #: A jump waits so long for answers that are on their way, which would look late after it.
 QUIET_S: Final = 0.001
 QUIET_TRIES: Final = 100
 
 
-async def skip(simulation: Simulation, brokers: Sequence[BrokerProgram], seconds: float) -> None:
-    """Return when so many simulated seconds have passed."""
+async def skip(simulation: Simulation, seconds: float, grace_ms: int) -> None:
+    """Return when so many simulated seconds have passed.
+
+    :param grace_ms: the shortest grace period of all sites. With a longer one, logins last longer
+    """
     scheduler = simulation.scheduler
     end_ns = scheduler.now_ns + nanoseconds(seconds)
-    while end_ns - scheduler.now_ns > nanoseconds(2 * LAST_S):
-        await _quiet(simulation)
-        scheduler.now_ns = min(scheduler.now_ns + nanoseconds(_jump_s(brokers)), end_ns - nanoseconds(LAST_S))
-        await asyncio.sleep(MOMENT_S)
-    await asyncio.sleep((end_ns - scheduler.now_ns) / 1e9)
+    jump_ns = nanoseconds(min(JUMP_S_MAX, LOGIN_PART * (LOGIN_S + extension_ms(grace_ms) / 1000)))
+    # After each jump, nodes warn that they have not heard of each other.
+    with simulation.timeline.without_repeated_warnings():
+        while end_ns - scheduler.now_ns > nanoseconds(2 * LAST_S):
+            await _quiet(simulation)
+            scheduler.now_ns = min(scheduler.now_ns + jump_ns, end_ns - nanoseconds(LAST_S))
+            await asyncio.sleep(MOMENT_S)
+        await asyncio.sleep((end_ns - scheduler.now_ns) / 1e9)
 
 
 async def _quiet(simulation: Simulation) -> None:
@@ -40,9 +45,3 @@ async def _quiet(simulation: Simulation) -> None:
         if simulation.scheduler.is_idle and not simulation.network.under_way:
             return
         await asyncio.sleep(QUIET_S)
-
-
-def _jump_s(brokers: Sequence[BrokerProgram]) -> float:
-    running = [program.broker for program in brokers if program.is_running and program.broker is not None]
-    lives_s = [life_s for broker in running if (life_s := broker.shortest_login_s()) is not None]
-    return max(JUMP_S_MIN, min([JUMP_S_MAX, *(life_s * LOGIN_PART for life_s in lives_s)]))

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import re
 from collections import deque
+from collections.abc import Generator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -51,6 +53,7 @@ class Timeline:
         self._network = network
         self._folder = f"{folder}/"
         self._count = 0
+        self._warned: set[tuple[str, str]] | None = None
         self._hash = hashlib.sha256()
 
     def add(self, who: str, text: str) -> Entry:
@@ -62,6 +65,23 @@ class Timeline:
         # A traceback names files of this machine, and a value may show its address in memory.
         self._hash.update(re.sub("0x[0-9a-f]+", "", str(entry).partition("\n")[0]).encode())
         return entry
+
+    def add_warning(self, who: str, text: str) -> None:
+        """Note a line of a log."""
+        kind = (who, re.sub("[0-9]+", "", text))
+        if self._warned is None or kind not in self._warned:
+            self.add(who, text)
+        if self._warned is not None:
+            self._warned.add(kind)
+
+    @contextlib.contextmanager
+    def without_repeated_warnings(self) -> Generator[None]:
+        """Note each kind of warning of a machine only once during the block."""
+        self._warned = set()
+        try:
+            yield
+        finally:
+            self._warned = None
 
     def add_failure(self, who: str, text: str) -> None:
         """Note something that fails the test, unless it is allowed."""

@@ -370,7 +370,7 @@ class Scope:
                 _log.warning("%s: a cleanup was cancelled", self._path)
             except Exception as error:  # noqa: BLE001 - `close` raises it
                 self._error = self._error or error
-        for name in list(self._reported):
+        for name in sorted(self._reported):
             self.clear(name)
         self.closed = True
         if self._parent is not None:

@@ -65,8 +65,7 @@ class Subscribed(Protocol):
 class Transport(Protocol):
     """Carries bytes between nodes. Messages may be lost. Those of one publisher arrive in order at each subscriber.
 
-    Implementations: NATS (`meshfold.mesh.transport.nats`) and a seeded in-memory broker for tests and simulations
-    (`meshfold.mesh.transport.sim`). The same tests run against both.
+    `meshfold.mesh.transport.nats` implements it.
     """
 
     @property

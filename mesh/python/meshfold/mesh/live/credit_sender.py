@@ -155,7 +155,7 @@ class CreditSender:
     async def _send_due(self) -> None:
         due = self._due
         self._due = set()
-        for key in due:
+        for key in sorted(due):
             await self._send_credit(key)
         await asyncio.sleep(PAUSE_S)
 

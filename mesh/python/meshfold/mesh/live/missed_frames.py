@@ -119,9 +119,9 @@ class MissedFrames:
     async def _catch_up(self) -> None:
         async with Subtasks() as subtasks:
             everyone = {producer for producers in self._paused.values() for producer in producers}
-            fetches = {producer: subtasks.start(self._fetch(producer)) for producer in everyone}
+            fetches = {producer: subtasks.start(self._fetch(producer)) for producer in sorted(everyone)}
             await all_of(
-                self._continue(bridge, [fetches[producer] for producer in producers])
+                self._continue(bridge, [fetches[producer] for producer in sorted(producers)])
                 for bridge, producers in self._paused.items()
             )
 
@@ -144,7 +144,7 @@ class MissedFrames:
         """Fetch all frames for a query, and pass them to their bridges, which are given by `FORM ADDRESS`."""
         while True:
             page = await ask_when_back(self._requester, owner, FRAMES, query)
-            for use in page.frames.keys() & query.after.keys():
+            for use in sorted(page.frames.keys() & query.after.keys()):
                 subject = self._connection.subjects.route(bridges[use].form, bridges[use].route.addr)
                 bridges[use].insert(Message(subject, frame) for frame in page.frames[use])
             if not page.next:

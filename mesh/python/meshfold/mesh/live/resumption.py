@@ -113,7 +113,7 @@ class Resumption:
         async with Subtasks() as subtasks:
             asked = {tag: subtasks.start(self._positions(tag, read)) for tag, read in self._read().items()}
             await all_of(
-                self._resume_one(bridge, [asked[tag] for tag in tags], sent)
+                self._resume_one(bridge, [asked[tag] for tag in sorted(tags)], sent)
                 for bridge, tags in self._held.items()
             )
 
@@ -121,7 +121,7 @@ class Resumption:
         """The addresses of the held routes, by reader."""
         addresses: dict[bytes, list[str]] = {}
         for bridge, tags in self._held.items():
-            for tag in tags:
+            for tag in sorted(tags):
                 addresses.setdefault(tag, []).append(bridge.route.address)
         return addresses
 

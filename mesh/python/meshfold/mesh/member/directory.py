@@ -91,7 +91,7 @@ class Directory:
 
     def add_certificates(self, raws: Iterable[bytes]) -> None:
         """Trust further issuers. Certificates that are invalid, expired or revoked are left out."""
-        for raw in set(raws).difference(self.trust.certificates):
+        for raw in sorted(set(raws).difference(self.trust.certificates)):
             with contextlib.suppress(FrameRejected):
                 if IssuerCertificate.parse(raw).identity_pub not in self._revoked:
                     self.trust = self.trust.with_certificates((raw,), self._clock.now_ms())

@@ -252,7 +252,7 @@ class PolicySync:
         fresh = frozenset(names) - state.shredded()
         if not fresh or state.writer is None:
             return
-        for name in fresh:
+        for name in sorted(fresh):
             self._sealing.keyring.forget(names[name].path, names[name].vector)
         self._erasing |= fresh
         state.writer.run(state.shredded_path, partial(self._erase_on_disk, self._erasing))

@@ -170,7 +170,7 @@ class Contacts:
                 yield tag, [RouteUse.parse(text) for text in last.reads]
         for tag, uses in self.audience.introduced.items():
             if directory.last(tag) is None or directory.gone(tag, SILENT_S):
-                yield tag, [use for use in uses if use.form]
+                yield tag, sorted(use for use in uses if use.form)
 
     def follow(self, uses: list[RouteUse], heartbeat: Heartbeat) -> Heartbeat:
         """Note that a node uses our routes without sending heartbeats. Return the part of ours that concerns it."""

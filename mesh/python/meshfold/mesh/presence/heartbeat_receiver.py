@@ -105,7 +105,7 @@ class HeartbeatReceiver:
                 self._subscriptions[subject] = await self._connection.transport.subscribe(
                     subject, self._on_message
                 )
-            for subject in self._subscriptions.keys() - wanted:
+            for subject in sorted(self._subscriptions.keys() - wanted):
                 await self._subscriptions.pop(subject).close()
 
     def _on_transport_event(self, event: TransportEvent) -> None:

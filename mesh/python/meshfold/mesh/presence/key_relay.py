@@ -77,7 +77,7 @@ class KeyRelay:
         voters = [voter.tag for voter in self._trust.voters if not self._me.is_ours(voter)]
         heard = list(filter(self._trust.directory.alive, voters))
         if heard != voters or self._policy_is_late():
-            tags = [*self._contacts.tags(), *heard]
+            tags = [*sorted(self._contacts.tags()), *heard]
             asked = random.sample(tags, min(len(tags), ASKED_MAX))
             if asked:
                 await asyncio.wait(

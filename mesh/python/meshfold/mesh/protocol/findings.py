@@ -177,7 +177,7 @@ def _of_voters(reports: Mapping[str, Report], voters: Collection[str]) -> Iterat
     if not answering:
         yield Problem(ProblemKind.VOTERS, "", GROUP, "no voter of the control log answers")
         return
-    for name in set(voters) - set(answering):
+    for name in sorted(set(voters) - set(answering)):
         yield Problem(ProblemKind.VOTERS, name, GROUP, f"voter {name} does not answer")
     leader = control_of(groups_of(reports, voters)).leader
     if leader is None:

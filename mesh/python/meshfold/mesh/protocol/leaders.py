@@ -56,7 +56,7 @@ def groups_of(reports: Mapping[str, Report], voters: Collection[str]) -> list[Gr
     led = {name: group for name, group in groups.items() if not _has_ended(group, reports)}
     candidates: dict[str, list[str]] = {}
     for name, report in sorted(reports.items()):
-        for election in report.campaigns.keys() - led.keys() - {GROUP}:
+        for election in sorted(report.campaigns.keys() - led.keys() - {GROUP}):
             candidates.setdefault(election, []).append(name)
     leaderless = [
         GroupState(election, "election", None, 0, 0, None, candidates=tuple(names))

@@ -138,7 +138,7 @@ class ClockCheck:
             for tag, other in suspects.items()
             if abs(offsets.get(tag, 0)) >= WARN_MS
         }
-        for tag in suspects.keys() - self._differing.keys():
+        for tag in sorted(suspects.keys() - self._differing.keys()):
             self._suspects.pop(tag, None)
 
     async def _offset(self, other: Identity) -> int | None:

@@ -168,7 +168,7 @@ class Merge(Bridge):
                 for site in self._sites:
                     keys = site.changed
                     site.changed = set()
-                    for key in keys:
+                    for key in sorted(keys, key=repr):
                         await self._update(key)
                         await asyncio.sleep(0)
                 self._recover()
@@ -180,7 +180,7 @@ class Merge(Bridge):
         ids = [parent.id for parent in merged.parents], [loser.id for loser in merged.losers]
         before = self._published.get(key, ([], []))
         self._published[key] = ids
-        for loser in set(ids[1]).difference(before[1]):
+        for loser in sorted(set(ids[1]).difference(before[1])):
             await self._audit(loser, ids[0][0])
         if ids != before:
             await self._publish(key, merged)

@@ -68,7 +68,7 @@ class SiteSource:
         """From now on, whoever asks this node about the route needs the grant on its mirror, too."""
         mirrors = self._trust.mirrors
         address = self.route.address
-        mirrors[address] = tuple({*mirrors.get(address, ()), self.mirror.addr})
+        mirrors[address] = tuple(dict.fromkeys((*mirrors.get(address, ()), self.mirror.addr)))
 
     def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
         """Return a reader of the original batches."""

@@ -186,7 +186,7 @@ class DurableShare(Bridge):
         """Note that a reader or a link has the events up to a number, or so many parts of a snapshot."""
         if snapshot:
             seq = self._snapshots.replaced(snapshot, seq) if self._snapshots else 0
-        for reached in {level, "stored"}:
+        for reached in dict.fromkeys((level, "stored")):
             self._acknowledged[reached] = max(self._acknowledged[reached], min(seq, self._queue.sealed_seq))
         self.outbox.notify()
 

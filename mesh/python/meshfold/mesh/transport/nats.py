@@ -102,7 +102,8 @@ class NatsTransport:
         self._inbox_prefix = inbox_prefix
         self._counts: Counter[str] = Counter()
         self._listeners: list[Callable[[TransportEvent], None]] = []
-        self._subscriptions: set[NatsSubscription] = set()
+        #: an ordered set
+        self._subscriptions: dict[NatsSubscription, None] = {}
         self._connection: NatsConnection | None = None
         #: held while subscriptions move to another connection, which waits for `_subscribed`
         self._moving = asyncio.Lock()
@@ -119,7 +120,7 @@ class NatsTransport:
         self._wanted = asyncio.Event()
         self._scope: Scope | None = None
         #: replaced connections that wait for pending answers
-        self._retiring: set[NatsConnection] = set()
+        self._retiring: list[NatsConnection] = []
         self._closed = False
         self._lost_at: float | None = None
 
@@ -345,7 +346,7 @@ class NatsTransport:
                 raise
             self._counts["renewals"] += 1
         if old is not None and self._scope is not None:
-            self._retiring.add(old)
+            self._retiring.append(old)
             self._scope.spawn("closing the old connection", self._retire(old))
         self._emit("connected", "login renewed")
 
@@ -397,17 +398,20 @@ class NatsTransport:
             self._counts["subscriptions_waiting"] += 1
         elif inner is None:
             subscription.open = False
-            self._subscriptions.discard(subscription)
+            self._forget(subscription)
             self._emit(
                 "permission", f'the renewed login has lost its subscription to "{subscription.subject}"'
             )
+
+    def _forget(self, subscription: NatsSubscription) -> None:
+        self._subscriptions.pop(subscription, None)
 
     async def _retire(self, old: NatsConnection) -> None:
         deadline = asyncio.get_running_loop().time() + RETIRE_S
         while old.requests_out and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110 - bounded
             await asyncio.sleep(RECONNECT.first_s)
         await old.close(drain=True)
-        self._retiring.discard(old)
+        self._retiring.remove(old)
 
     async def _current(self, what: str) -> NatsConnection:
         if not self._gate.is_set():
@@ -517,9 +521,7 @@ class NatsTransport:
 
     async def _subscribe(self, subject: str, handler: MessageHandler) -> NatsSubscription:
         connection = await self._current(f"subscribe to {subject}")
-        made = NatsSubscription(
-            subject, handler, self._emit, self._counts, forget=self._subscriptions.discard
-        )
+        made = NatsSubscription(subject, handler, self._emit, self._counts, forget=self._forget)
         made.inner = await connection.subscribe(subject, made.live)
         if made.inner is None:
             raise GrantDenied(
@@ -529,7 +531,7 @@ class NatsTransport:
                 action="subscribe",
                 route=subject,
             )
-        self._subscriptions.add(made)
+        self._subscriptions[made] = None
         return made
 
     async def request(

@@ -76,7 +76,7 @@ class Admissions:
 
     async def upload_all(self) -> None:
         """Copy to the log what was made or withdrawn in this voter's folder."""
-        for token_id in await asyncio.to_thread(self._files.ids):
+        for token_id in sorted(await asyncio.to_thread(self._files.ids)):
             await self._upload(token_id)
 
     async def _upload(self, token_id: bytes) -> None:

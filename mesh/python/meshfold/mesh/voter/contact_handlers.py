@@ -78,9 +78,9 @@ class ContactHandlers:
         """The living users of some routes and the owners of others, with these routes. The form of an owner is empty."""
         directory = self._trust.directory
         ours = [use for use in self._bridges.uses() if use.address in owns]
-        ours += [RouteUse("", address) for address in uses if address in self._bridges.outgoing]
+        ours += [RouteUse("", address) for address in sorted(uses) if address in self._bridges.outgoing]
         concerned = {self._me.identity.tag: ours} if ours else {}
-        for address in uses:
+        for address in sorted(uses):
             for tag in directory.owners(address):
                 concerned.setdefault(tag, []).append(RouteUse("", address))
         for address, form in product(sorted(owns), USES):

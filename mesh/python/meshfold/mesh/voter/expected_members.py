@@ -57,9 +57,9 @@ class ExpectedMembers:
         recorded = self._tags()
         present = {node.tag for node in directory.present() if not node.name.startswith(OPERATOR)}
         silent = {tag for tag in recorded - present if not ((last := directory.last(tag)) and last.closing)}
-        for tag in recorded - present - {node.tag for node in self._members(silent)}:
+        for tag in sorted(recorded - present - {node.tag for node in self._members(silent)}):
             await log.delete(PREFIX + tag.hex())
-        for tag in present - recorded:
+        for tag in sorted(present - recorded):
             await log.put(PREFIX + tag.hex(), b"")
 
     def _tags(self) -> set[bytes]:

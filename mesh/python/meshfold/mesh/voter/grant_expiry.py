@@ -120,7 +120,7 @@ class GrantExpiry:
             async with self._store.choosing_rotations:
                 await self._rotate_keys(losses)
             self._check_consumers()
-            await all_of(map(self._notify, {loss.grant.tag for loss in losses}))
+            await all_of(map(self._notify, sorted({loss.grant.tag for loss in losses})))
 
     def _read_ends(self) -> None:
         known = self._expires_ms

@@ -333,7 +333,7 @@ class GrantHandlers:
             gone = copies_of(self._log, {grant.hash, *self._renewals(grant)})
             record = await self._store.revoke(gone, grant)
         # The policy drops a revocation when the grant has expired. Without a mark it is not renewed after that.
-        for revoked in {grant.hash, *replaced}:
+        for revoked in sorted({grant.hash, *replaced}):
             await self._log.delete(f"{RENEWABLE}{revoked.hex()}")
         return SignedChange(GrantRevocation(request.id, record.policy_epoch), record.encode())
 

@@ -94,7 +94,7 @@ class OperatorsTask(Task):
         self._graph = context.graph
         self._counters = context.counters
         self._wiring = wiring
-        self._routes = {*wiring.routes, *wiring.outputs}
+        self._routes = dict.fromkeys((*wiring.routes, *wiring.outputs))
         self._failures = 0
         wiring.build(self._graph)
         self._restore(context.saved)

@@ -78,5 +78,5 @@ class JournalState:
 
     def changes(self, parts: dict[str, bytes]) -> dict[str, bytes | None]:
         """Return what a record must contain so that the state has these parts."""
-        names = self.parts.keys() | parts.keys()
+        names = self.parts | parts
         return {name: parts.get(name) for name in names if parts.get(name) != self.parts.get(name)}

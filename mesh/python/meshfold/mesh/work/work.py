@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from meshfold.consensus import Candidate
+from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import end_jobs, wait_for_event
 from meshfold.core.errors import MeshfoldError
@@ -90,8 +91,8 @@ class Work(Supervised):
         self._round_s = REPORT_S if len(specs) == 1 else PLACE_S
         self._ttl_s = max(lease_s, 3 * self._round_s)
         inboxes = {spec.name.inbox for spec in specs}
-        self._inputs = {route for spec in specs for route in spec.inputs} - inboxes
-        self._outputs = {route for spec in specs for route in spec.outputs} - inboxes
+        self._inputs = _each_once((spec.inputs for spec in specs), but=inboxes)
+        self._outputs = _each_once((spec.outputs for spec in specs), but=inboxes)
         self._require_grants()
         super().__init__(scope, self.name)
         self._outboxes = Outputs(durable, self._scope, self.name, self._outputs, options)
@@ -226,3 +227,7 @@ class Work(Supervised):
     async def _withdraw(self) -> None:
         with contextlib.suppress(MeshfoldError):
             await self._report(0.0)
+
+
+def _each_once(groups: Iterable[Iterable[Route[Any]]], *, but: Container[object]) -> list[Route[Any]]:
+    return list(dict.fromkeys(route for group in groups for route in group if route not in but))

@@ -47,7 +47,7 @@ def new_app(
             f"created {', '.join(document['files'])}",
             "",
             f"  cd {shlex.quote(str(folder))}",
-            "  python -m unittest    # needs no running mesh",
+            "  pytest                # needs no running mesh",
             "  python sensor.py      # while `meshfold up` runs",
             "  python monitor.py     # in another terminal",
         ],

@@ -75,11 +75,6 @@ class Broker:
         await self._listening.wait()
         return self._port
 
-    def shortest_login_s(self) -> float | None:
-        """Return the shortest whole life of the connected clients' logins, or None if none of them expires."""
-        logins = [client.login for client in self._clients if client.login is not None]
-        return min((login.expires_s - login.issued_s for login in logins if login.expires_s), default=None)
-
     def _info(self, jetstream: bool) -> dict[str, object]:
         name = f"N{base64.b32encode(os.urandom(35)).decode()[:55]}"
         info: dict[str, object] = {

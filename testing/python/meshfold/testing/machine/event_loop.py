@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import errno
 import itertools
 import sys
 import traceback
+import weakref
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +17,7 @@ from functools import partial
 from typing import Any, Final, Self
 
 from meshfold.testing.machine.process import Process
-from meshfold.testing.machine.scheduler import Runner, Sleeper, Timer, nanoseconds
+from meshfold.testing.machine.scheduler import Runner, Sleeper, Timer, current, nanoseconds
 
 __all__ = ("EventLoop",)
 
@@ -31,6 +33,7 @@ class _Task(asyncio.Task[Any]):
     def __new__(cls, work: Any, *, loop: Any, **options: Any) -> Self:
         task = super().__new__(cls)
         task._number = next(loop.task_numbers)
+        loop.tasks[task._number] = task
         return task
 
     def __hash__(self) -> int:
@@ -58,6 +61,8 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
         Runner.__init__(self, process)
         process.loops[self] = None
         self.task_numbers = itertools.count()
+        #: all that still exist, also those that have ended
+        self.tasks = weakref.WeakValueDictionary[int, asyncio.Task[Any]]()
         #: how many turns it has had, and how many of its timers are set
         self.turns = 0
         self.timers = 0
@@ -144,9 +149,18 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
         """Report an error of a callback, or of a task that nobody has awaited."""
-        error = context.get("exception")
-        details = [] if error is None else traceback.format_exception(error)
-        self.process.fail("".join([context["message"], "\n", *details]))
+        # After the simulation, the garbage collector may still find such a task.
+        if current.process is not None and current.process.world is self.process.world:
+            error = context.get("exception")
+            details = [] if error is None else traceback.format_exception(error)
+            self.process.fail("".join([context["message"], "\n", *details]))
+
+    def report_dead_tasks(self) -> None:
+        """Report the tasks whose error nobody has asked for. asyncio would do so only when they are garbage."""
+        for task in list(self.tasks.values()):
+            if getattr(task, "_log_traceback", False):
+                message = f"the task {task.get_coro().__qualname__} has died"  # type: ignore[union-attr]
+                self.default_exception_handler({"message": message, "exception": task.exception()})
 
     # Time and callbacks
 
@@ -235,4 +249,4 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
 
 def _refuse_real_sockets(options: dict[str, Any]) -> None:
     if options.get("ssl") or options.get("sock"):
-        raise NotImplementedError("the simulated network has no TLS and no real sockets")
+        raise OSError(errno.EOPNOTSUPP, "the simulated network has no TLS and no real sockets")

@@ -22,6 +22,7 @@ import itertools
 import math
 import random
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -47,7 +48,7 @@ class Ended(BaseException):
     """Raised in the threads that still wait when the simulation ends."""
 
 
-class Runner:
+class Runner(ABC):
     """Something that takes turns."""
 
     def __init__(self, process: Process) -> None:
@@ -55,9 +56,9 @@ class Runner:
         #: whether it waits for a turn
         self.is_ready = False
 
+    @abstractmethod
     def take_turn(self) -> None:
         """Run until there is nothing more to do at once. The driver calls it."""
-        raise NotImplementedError
 
 
 class _Current(threading.local):

@@ -311,7 +311,7 @@ class AuthorityFolder:
         """
         gone = self._revoked.retired | {key.hex(): ends_s for key, ends_s in (retired or {}).items()}
         until = dict(self._revoked.logins)
-        self._spared = {key: self._spared.get(key, until.get(key.hex(), 0)) for key in spare}
+        self._spared = {key: self._spared.get(key, until.get(key.hex(), 0)) for key in sorted(spare)}
         for key, until_s in logins.items():
             # Logins that were signed since the last revocation are dated at least a second after it.
             until[key.hex()] = max(until_s, until.get(key.hex(), 0) + 1)

@@ -69,7 +69,7 @@ class ConsumerCheck:
         if stream is None:
             return
         failure = None
-        for consumer in await self._stream.consumers(stream):
+        for consumer in sorted(await self._stream.consumers(stream)):
             try:
                 await self._check_consumer(stream, consumer)
             except MeshfoldError as error:

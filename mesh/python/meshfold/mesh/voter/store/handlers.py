@@ -252,7 +252,9 @@ class StoreHandlers:
             name, sender.tag, query.inbox, subjects, seq=seq, since_ns=from_ns
         )
         states = {
-            address.text: state for address in addresses if (state := self._state(address.text)) is not None
+            address.text: state
+            for address in sorted(addresses, key=str)
+            if (state := self._state(address.text)) is not None
         }
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
         return Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:])
@@ -333,7 +335,7 @@ class StoreHandlers:
         lost = list[str]()
         if not sender.name.startswith(LINK_PREFIX):
             require_admin(self._trust.book, sender, "check the store")
-        for route in {entry.route for entry in query.entries}:
+        for route in sorted({entry.route for entry in query.entries}):
             self._require(sender, Action.OWN, route)
         await self._keeper.check()
         ledger = await self._keeper.ledger()

@@ -55,9 +55,9 @@ class RevocationTimes:
             return
         saved = self._catalog.dated_revocations()
         seen_ms = self._seen_ms
-        for item in seen_ms.keys() - saved:
+        for item in sorted(seen_ms.keys() - saved):
             await self._catalog.put_revoked_ms(item, seen_ms[item])
         # The policy drops a revocation `ENDED_MS` after its grant has expired. All that is left to count is younger than that.
         if self._clock.now_ms() - head.after_ms < ENDED_MS // 2:
-            for item in saved - self._book.policy.revoked:
+            for item in sorted(saved - self._book.policy.revoked):
                 await self._catalog.remove_revoked_ms(item)

@@ -6,6 +6,7 @@ that has less has lost data.
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Mapping
 from typing import Final
 
@@ -59,7 +60,7 @@ class RouteUsages:
             for address in addresses
             if self.of(address).expire(self._routes[address].retention, now_ns)
         }
-        for address in list(self._unpurged):
+        for address in sorted(self._unpurged):
             await self._purge(address)
 
     async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
@@ -79,7 +80,7 @@ class RouteUsages:
 
     async def save(self) -> None:
         """Save the usages that have changed."""
-        while some := list(self.unsaved)[:AT_ONCE]:
+        while some := heapq.nsmallest(AT_ONCE, self.unsaved):
             await all_of(self._catalog.put_usage(address, self.of(address)) for address in some)
             self.unsaved.difference_update(some)
 

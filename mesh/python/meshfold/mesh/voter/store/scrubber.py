@@ -69,7 +69,7 @@ class Scrubber:
             self._due = set()
             everything = loop.time() >= all_at
             if (ledger := self._keeper.current) is not None:
-                for address in list(ledger.routes) if everything else due:
+                for address in list(ledger.routes) if everything else sorted(due):
                     with contextlib.suppress(MeshfoldError):  # The keeper reports a store that does not work.
                         if address in ledger.routes and not await self._is_readable(ledger, address):
                             ledger.damaged = True

@@ -1,0 +1,165 @@
+"""What fails a test by itself, and how a run is repeated."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+
+import meshfold as mf
+import pytest
+from meshfold.core.errors import WiringError
+from meshfold.mesh.protocol.route_rows import FlowRow
+from meshfold.testing import MeshFailed, SimulatedMesh, simulate
+from msgspec import structs
+
+pytest_plugins = ("pytester",)
+
+COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int())
+HALVES = mf.route("sensor", "line", "half", schema=mf.Schema.int())
+
+
+def broken(*arguments: object) -> int:
+    raise ValueError("broken")
+
+
+async def broken_task() -> None:
+    broken()
+
+
+BREAKS: dict[str, Callable[[mf.Node], object]] = {
+    "observer": lambda node: node.graph.observe(COUNTS, broken),
+    "queued observer": lambda node: node.graph.observe(COUNTS, broken, capacity=8),
+    "operator": lambda node: node.graph.pipe(COUNTS).map(broken).into(HALVES, name="half"),
+    "work": lambda node: node.singleton("half", outputs=[HALVES])(
+        lambda graph: graph.pipe(COUNTS).map(broken).into(HALVES, name="half")
+    ),
+    "callback": lambda node: asyncio.get_running_loop().call_soon(broken),
+    "task": lambda node: asyncio.get_running_loop().create_task(broken_task()),
+    "thread": lambda node: threading.Thread(target=broken).start(),
+}
+
+
+@pytest.mark.parametrize("what", BREAKS)
+def test_an_error_that_nobody_handles_fails_the_test(what: str) -> None:
+    async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:
+        node.share(COUNTS, contract="at_least_once")
+        BREAKS[what](node)
+        node.graph.publish(COUNTS, 1)
+
+    async def test(mesh: SimulatedMesh) -> None:
+        await mesh.start(sensor_app, owners=["work"])
+        await mesh.advance(3)
+
+    with pytest.raises(MeshFailed, match=r"(?s)sensor: .*ValueError: broken") as raised:
+        simulate(test, seed=5)
+    assert "had the seed 5" in raised.value.__notes__[0]
+    assert "sensor       starts" in raised.value.__notes__[0]
+
+
+def test_a_task_that_has_died_fails_the_test_although_the_app_still_holds_it() -> None:
+    async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:
+        task = asyncio.get_running_loop().create_task(broken_task())
+        await stop.wait()
+        await task
+
+    with pytest.raises(MeshFailed, match="ValueError: broken"):
+        simulate(lambda mesh: mesh.start(sensor_app))
+
+
+async def test_an_app_that_raises_ends_its_node(mesh: SimulatedMesh) -> None:
+    async def early_app(node: mf.Node, stop: asyncio.Event) -> None:
+        broken()
+
+    async def late_app(node: mf.Node, stop: asyncio.Event) -> None:
+        await asyncio.sleep(5)
+        broken()
+
+    with pytest.raises(ValueError, match="broken"):
+        await mesh.start(early_app)
+    assert not mesh.failures
+    await mesh.start(late_app)
+    await mesh.until(lambda: not mesh.is_running("late"))
+    assert isinstance(mesh.exit_error("late"), ValueError)
+    mesh.allow_failures("another node")
+    assert [failure.who for failure in mesh.failures] == ["late"]
+    mesh.allow_failures("late: .*broken")
+
+
+def test_an_unexplained_event_fails_the_test(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No healthy node has one, so the test makes a reader miscount."""
+    from meshfold.mesh.node.reporter import Reporter
+
+    own = Reporter.own
+
+    async def miscounted(reporter: Reporter, sections: tuple[str, ...]) -> object:
+        report = await own(reporter, sections)
+        assert report.rows is not None
+        rows: list[FlowRow] = [structs.replace(row, unexplained=1) for row in report.rows.flow]
+        return structs.replace(report, rows=structs.replace(report.rows, flow=rows))
+
+    async def test(mesh: SimulatedMesh) -> None:
+        sensor, panel = await mesh.start("sensor", "panel")
+        await sensor.share(COUNTS).ready()
+        await panel.read(COUNTS).ready()
+        sensor.graph.publish(COUNTS, 1)
+        await mesh.advance(2)
+
+    monkeypatch.setattr(Reporter, "own", miscounted)
+    with pytest.raises(MeshFailed, match="panel: 1 events of sensor/line/count are unexplained"):
+        simulate(test)
+
+
+def test_the_same_seed_gives_the_same_run() -> None:
+    async def test(mesh: SimulatedMesh) -> object:
+        sensor, panel = await mesh.start("sensor", "panel")
+        events = list[object]()
+        panel.graph.observe(COUNTS, lambda event: events.append((event.id, event.time)))
+        sensor.share(COUNTS, contract="at_least_once")
+        bridge = panel.read(COUNTS, name="table")
+        with mesh.cut(sensor):
+            sensor.graph.publish(COUNTS, 1)
+            await mesh.advance(20)
+        await mesh.until(lambda: events)
+        return events, dict(bridge.counters), mesh.timeline.lines(), mesh.timeline.digest()
+
+    assert simulate(test, seed=1) == simulate(test, seed=1) != simulate(test, seed=2)
+
+
+def test_a_mesh_cannot_be_used_outside_its_simulation() -> None:
+    async def test(mesh: SimulatedMesh) -> SimulatedMesh:
+        return mesh
+
+    with pytest.raises(WiringError, match="outside its simulation"):
+        simulate(test).kill("hub")
+
+
+USERS_TESTS = """
+import pytest
+
+class TestPlant:
+    @pytest.fixture
+    async def truck(self, mesh):
+        return await mesh.start("truck")
+
+    async def test_passes(self, mesh, truck):
+        assert (mesh.seed, truck.name) == (3, "truck")
+
+@pytest.mark.mesh(seed=9)
+async def test_fails(mesh):
+    mesh.cut("hub")
+    assert False
+
+def test_is_not_async(mesh):
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_the_fixture_needs_no_other_plugin(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(USERS_TESTS)
+    result = pytester.runpytest_subprocess(
+        "-p", "no:asyncio", "-p", "no:anyio", "-W", "error", "--mesh-seed=3"
+    )
+    result.assert_outcomes(passed=1, failed=2)
+    result.stdout.fnmatch_lines(["*had the seed 9*", "*fault*hub cut off*", "*must be an `async def`*"])
