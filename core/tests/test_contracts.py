@@ -209,18 +209,17 @@ class Inner:
 class InnerChanged:
     """A part that loses a field."""
 
-    reading: Taken
+    reading: Fahrenheit
 
 
 @pytest.mark.parametrize(
     ("new", "old", "word"),
     [
-        (Taken, Reading, "field unit is removed"),
-        (Fahrenheit, Taken, "required field celsius is removed"),
+        (Fahrenheit, Taken, "celsius is removed and had no default"),
         (Changed, Reading, "celsius changes its type"),
         (Demanding, Reading, "place is new and has no default"),
-        (InnerChanged, Inner, r"reading\.unit is removed"),
-        (float, Reading, "only JSON"),
+        (InnerChanged, Inner, r"reading\.celsius is removed"),
+        (float, Reading, "json becomes float"),
     ],
 )
 @pytest.mark.covers("HS5")

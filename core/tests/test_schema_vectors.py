@@ -29,13 +29,13 @@ VECTORS: list[tuple[Schema[Any], str, Any, str | None]] = [
     (Schema.str(), "56c21cddbf30be9d", "grüße", "6772c3bcc39f65"),
     (
         Schema.of(Reading),
-        "3f3eaa5f1bdd7f8e",
+        "c308dc2e5a8d4884",
         Reading(871.5, "ok"),
         "7b2263656c73697573223a3837312e352c226c6162656c223a226f6b227d",
     ),
     (
         Schema.of(Reading, version=2),
-        "e102b5ef663b2893",
+        "365d0c3ed6730789",
         Reading(0.1),
         "7b2263656c73697573223a302e312c226c6162656c223a22227d",
     ),

@@ -13,7 +13,7 @@ from typing import Any
 from meshfold.core.errors import SchemaMismatch
 from meshfold.core.schema.arrow_message import check_message
 from meshfold.core.schema.arrow_types import field_document, field_of
-from meshfold.core.schema.codec import UNFIT, Rows, finite, missing, said
+from meshfold.core.schema.codec import UNFIT, Codec, Rows, finite, missing, said
 
 try:
     import pyarrow as pa
@@ -79,6 +79,17 @@ class ArrowCodec:
             _refuse_stray_offsets(column)
             _refuse_nulls(column, field)
         return batch
+
+    def adapt(self, data: bytes, writer: Codec) -> bytes:
+        """Widen the columns, and fill new ones with nulls."""
+        batch = writer.decode(data)
+        columns = [
+            batch[field.name].cast(field.type)
+            if field.name in batch.schema.names
+            else pa.nulls(len(batch), field.type)
+            for field in self._schema
+        ]
+        return self.encode(pa.RecordBatch.from_arrays(columns, schema=self._schema))
 
     def rows(self, values: Any) -> Rows | None:
         """Return one row for each batch of a table or stream."""

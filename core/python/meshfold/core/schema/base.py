@@ -7,19 +7,27 @@ Decoding never runs code from the data: there is no pickle, YAML or marshal code
 from __future__ import annotations
 
 import copy
-import hashlib
-import json
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeVar, cast, get_args
 
 from meshfold._native import decode_scalar, encode_scalar
 from meshfold.core.errors import DecodeError, EncodeError, MeshfoldError, SchemaMismatch
-from meshfold.core.schema.codec import SCALARS, UNFIT, VALUE_BYTES_MAX, Codec, Rows, finite, said
+from meshfold.core.schema.codec import (
+    SCALARS,
+    UNFIT,
+    VALUE_BYTES_MAX,
+    Codec,
+    Rows,
+    canonical,
+    finite,
+    identity_of,
+    said,
+)
 
 if TYPE_CHECKING:
     import numpy
     from google.protobuf.message import Message
-    from meshfold.core.schema.contract import Upcaster
+    from meshfold.core.schema.contract import Convert, Upcaster
 
     Proto = TypeVar("Proto", bound=Message)
 
@@ -34,6 +42,8 @@ Bytes: TypeAlias = bytes
 Integer: TypeAlias = int
 Compress = Literal["never", "safe"]
 MergeRule = Literal["last_writer", "max", "union", "counter"]
+#: Converters that one schema remembers.
+CONVERTERS_MAX: Final = 64
 
 
 class Schema(Generic[T]):
@@ -52,10 +62,10 @@ class Schema(Generic[T]):
 
 
     :param kind: bytes, float, int, bool, str, json, protobuf, numpy or arrow
-    :param name: a name for listings and messages. Part of the identity
+    :param name: a name for listings and messages. For a scalar it also says what the values mean, so readers compare it
     :param unit: the unit of the values, such as `°C`. Part of the identity
-    :param version: the version of the type, from 1. Readers reject events of other versions, except those
-        registered with `accepts`
+    :param version: the version of the type, from 1. Raise it for a change that is not compatible. Readers
+        reject events of other versions, except those registered with `accepts`
     :param compress: `safe` lets the mesh compress frames before it seals them. Use it only if no attacker can choose text
         next to secrets in the same frame, because the compressed size would reveal the secrets
     :param codec: encodes and decodes values. None for scalars, which the engine encodes itself
@@ -92,18 +102,32 @@ class Schema(Generic[T]):
         self.codec = codec
         #: the schemas whose events are converted to this one, by identity; see `accepts`
         self.upcasters: dict[Bytes, Upcaster] = {}
-        canonical = json.dumps(self.descriptor(), sort_keys=True, separators=(",", ":")).encode()
+        descriptor = self.descriptor()
+        #: the descriptor as JSON. Save it with values, so that a later program can get their `converter`
+        self.description: Bytes = canonical(descriptor)
         #: first 8 bytes of SHA-256 of the canonical descriptor
-        self.id: bytes = hashlib.sha256(canonical).digest()[:8]
+        self.id: Bytes = identity_of(descriptor)
+        self._converters: dict[Bytes, Convert] = {}
+
+    def __getstate__(self) -> dict[Text, Any]:
+        """A copy finds its own converters."""
+        return self.__dict__ | {"_converters": {}}
 
     @classmethod
-    def bytes(cls, name: Text = "bytes", *, compress: Compress = "never") -> Schema[bytes]:
+    def bytes(
+        cls, name: Text = "bytes", *, version: Integer = 1, compress: Compress = "never"
+    ) -> Schema[bytes]:
         """Bytes, stored unchanged."""
-        return cast("Schema[bytes]", cls("bytes", name=name, compress=compress))
+        return cast("Schema[bytes]", cls("bytes", name=name, version=version, compress=compress))
 
     @classmethod
     def float(
-        cls, unit: Text | None = None, name: Text = "float", *, compress: Compress = "never"
+        cls,
+        unit: Text | None = None,
+        name: Text = "float",
+        *,
+        version: Integer = 1,
+        compress: Compress = "never",
     ) -> Schema[float]:
         """64-bit floats (IEEE 754 binary64, 8 bytes little-endian), including NaN and infinities.
 
@@ -114,22 +138,22 @@ class Schema(Generic[T]):
 
         :param unit: the unit of the values. Part of the identity
         """
-        return cast("Schema[float]", cls("float", name=name, unit=unit, compress=compress))
+        return cast("Schema[float]", cls("float", name=name, unit=unit, version=version, compress=compress))
 
     @classmethod
-    def int(cls, name: Text = "int", *, compress: Compress = "never") -> Schema[int]:
+    def int(cls, name: Text = "int", *, version: Integer = 1, compress: Compress = "never") -> Schema[int]:
         """64-bit signed ints, 8 bytes little-endian. Bools are not accepted."""
-        return cast("Schema[int]", cls("int", name=name, compress=compress))
+        return cast("Schema[int]", cls("int", name=name, version=version, compress=compress))
 
     @classmethod
-    def bool(cls, name: Text = "bool", *, compress: Compress = "never") -> Schema[bool]:
+    def bool(cls, name: Text = "bool", *, version: Integer = 1, compress: Compress = "never") -> Schema[bool]:
         """Bools, one byte: 0 or 1."""
-        return cast("Schema[bool]", cls("bool", name=name, compress=compress))
+        return cast("Schema[bool]", cls("bool", name=name, version=version, compress=compress))
 
     @classmethod
-    def str(cls, name: Text = "str", *, compress: Compress = "never") -> Schema[str]:
+    def str(cls, name: Text = "str", *, version: Integer = 1, compress: Compress = "never") -> Schema[str]:
         """Text, encoded as UTF-8. Text with lone surrogates is not accepted."""
-        return cast("Schema[str]", cls("str", name=name, compress=compress))
+        return cast("Schema[str]", cls("str", name=name, version=version, compress=compress))
 
     @classmethod
     def json(
@@ -239,12 +263,70 @@ class Schema(Generic[T]):
 
         return Schema(**read_descriptor(descriptor))
 
+    @classmethod
+    def from_description(cls, description: Bytes) -> Schema[Any]:
+        """Return the schema with this `description`, as `from_descriptor` does.
+
+        >>> Schema.from_description(Schema.float("°C").description).unit
+        '°C'
+
+
+        :raises SchemaMismatch: if the bytes are not a description
+        """
+        from meshfold.core.schema.descriptor import parse_description
+
+        return cls.from_descriptor(parse_description(description))
+
+    def converter(self, description: Bytes) -> Convert:
+        """Return the function that converts encoded values of another schema to this one.
+
+        The other schema must be compatible with this one, or with one that it `accepts`. The function raises `DecodeError` for a
+        value that it cannot convert.
+
+        >>> convert = Schema.float().converter(Schema.int().description)
+        >>> Schema.float().decode(convert(Schema.int().encode(3)))
+        3.0
+
+
+        :param description: the `description` of the schema that wrote the values
+        :raises SchemaMismatch: if its values cannot be converted. The field `newer` says whether it has a higher version
+        """
+        if description == self.description:
+            return bytes
+        convert = self._converters.get(description)
+        if convert is None:
+            from meshfold.core.schema.contract import find_converter
+            from meshfold.core.schema.descriptor import parse_description
+
+            convert = find_converter(self, parse_description(description), Schema.from_descriptor)
+            if len(self._converters) >= CONVERTERS_MAX:
+                self._converters.clear()
+            self._converters[description] = convert
+        return convert
+
+    def adapt(self, writer: Schema[Any], data: Bytes) -> Bytes:
+        """Return a value of a schema with a compatible shape in this one. Use `converter`, which checks that first.
+
+        :raises DecodeError: if the bytes are not valid, or this schema does not have the value
+        """
+        unfit: tuple[type[BaseException], ...] = (EncodeError, *_unfit(self.kind))
+        try:
+            if self.codec is None or writer.codec is None:
+                return self.encode(writer.decode(data))
+            return self.codec.adapt(data, writer.codec)
+        except unfit as error:
+            raise DecodeError(
+                f"cannot convert {writer.name} to {self.name}: {said(error)}",
+                reason="schema",
+                schema=self.name,
+            ) from None
+
     def accepts(self, older: Schema[Old] | type[Old], mapper: Callable[[Old], T] | None = None) -> Schema[T]:
         """Return a copy of this schema that also accepts events of another version.
 
         They are converted when they enter a graph. The identity of the schema stays the same. Versions that `older` accepts
-        are accepted, too. Without a mapper the conversion must lose nothing: new fields need defaults, and no field may be
-        removed or change its type.
+        are accepted, too. Without a mapper, fields are matched by name: those that are added or removed need defaults, and
+        types may only widen. Between nodes, a compatible schema of the same version needs no `accepts`.
 
         >>> from dataclasses import dataclass
         >>> @dataclass
@@ -314,7 +396,7 @@ class Schema(Generic[T]):
         return way.upcast(self, data)
 
     def descriptor(self) -> dict[Text, Any]:
-        """Return the kind, name, version, unit, merge rule and shape as plain JSON data. The identity is the hash of it."""
+        """Return the kind, name, version, unit, merge rule and shape as plain JSON data. The identity is made from it."""
         described: dict[Text, Any] = {"kind": self.kind, "name": self.name, "version": self.version}
         if self.unit is not None:
             described["unit"] = self.unit

@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import math
 from typing import Any, Final, Protocol, TypeAlias
 
 from meshfold.core.errors import SchemaMismatch
 
-__all__ = ("SCALARS", "UNFIT", "VALUE_BYTES_MAX", "Codec", "Rows", "finite", "missing", "said")
+__all__ = (
+    "SCALARS",
+    "UNFIT",
+    "VALUE_BYTES_MAX",
+    "Codec",
+    "Rows",
+    "canonical",
+    "finite",
+    "identity_of",
+    "missing",
+    "said",
+)
 
 #: One buffer of bytes, and the bytes of one row or the n + 1 offsets (64-bit) of n rows.
 Rows: TypeAlias = tuple[Any, Any]
@@ -51,6 +64,10 @@ class Codec(Protocol):
         """Decode a value."""
         ...
 
+    def adapt(self, data: bytes, writer: Codec) -> bytes:
+        """Return the bytes of a value of a compatible codec as this one writes them."""
+        ...
+
     def rows(self, values: Any) -> Rows | None:
         """Return many values as one buffer, or None if they have to be encoded one by one."""
         ...
@@ -58,6 +75,18 @@ class Codec(Protocol):
     def plain(self, value: Any) -> Any:
         """Return the value as plain JSON data, for display and logs."""
         ...
+
+
+def canonical(descriptor: dict[str, Any]) -> bytes:
+    """Return a descriptor as JSON with sorted keys and no spaces."""
+    return json.dumps(descriptor, sort_keys=True, separators=(",", ":")).encode()
+
+
+def identity_of(descriptor: dict[str, Any]) -> bytes:
+    """Return the identity of a schema. The name of a JSON schema is usually that of a class, and is no part of it."""
+    if descriptor["kind"] == "json":
+        descriptor = {key: part for key, part in descriptor.items() if key != "name"}
+    return hashlib.sha256(canonical(descriptor)).digest()[:8]
 
 
 def missing(module: str, item: str) -> SchemaMismatch:

@@ -1,25 +1,28 @@
 """Conversions between versions of a schema: which events a reader accepts in addition to its own version.
 
-Rules: events are converted when they enter the reader's graph, so everything behind that sees one schema. Unregistered
-versions are refused by name. Without a mapper, a conversion must lose nothing: fields may be added with a default, but not be
-removed or change their type.
+Rules: events are converted when they enter the reader's graph, so everything behind that sees one schema. A compatible schema is
+converted by itself (`meshfold.core.schema.changes`). Any other one must be registered, or be compatible with one that is.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Protocol
 
 from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch
-from meshfold.core.schema.codec import Codec, said
+from meshfold.core.schema.changes import compare
+from meshfold.core.schema.codec import Codec, identity_of, said
 
-__all__ = ("Upcaster", "automatic", "register", "rewrite_payloads")
+__all__ = ("Convert", "Upcaster", "check_successor", "find_converter", "register", "rewrite_payloads")
 
 #: Largest number of other schemas that one schema accepts, including indirect ones.
 UPCASTERS_MAX: Final = 64
 _UINT_BYTES_MAX: Final = 10
+
+#: Converts the bytes of one value. Raises DecodeError if that is not possible.
+Convert = Callable[[bytes], bytes]
 
 
 class Version(Protocol):
@@ -36,6 +39,7 @@ class Version(Protocol):
     def descriptor(self) -> dict[str, Any]: ...
     def encode(self, value: Any, /) -> bytes: ...
     def decode(self, data: bytes, /) -> Any: ...
+    def adapt(self, writer: Any, data: bytes, /) -> bytes: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,10 +76,10 @@ def register(
         compatible without a mapper
     """
     if older.id == to.id:
-        raise _refused(to, older, "it is the schema itself", "register older versions")
+        raise _refused(to, older, "it is the schema itself", "give the newer one a higher version")
     if older.id in known:
         raise _refused(to, older, "it is registered already", "keep one of the two")
-    step = mapper or automatic(to, older)
+    step = mapper or _without_mapper(to, older)
     updated = dict(known)
     updated[older.id] = Upcaster(older, step)
     for identity, way in older.upcasters.items():
@@ -102,61 +106,68 @@ def _refused(to: Version, older: Version, why: str, fix: str) -> SchemaMismatch:
     )
 
 
-def automatic(to: Version, older: Version) -> Callable[[Any], Any]:
-    """Return the function that converts values of a version that only lacks fields with defaults.
+def _without_mapper(to: Version, older: Version) -> Callable[[Any], Any]:
+    """Return the function that converts values by the names of their fields.
 
-    :raises SchemaMismatch: with reason `compat`, naming the incompatible fields
+    :raises SchemaMismatch: with reason `compat`, naming the fields that need a mapper
     """
-    if to.kind != "json" or older.kind != "json" or to.codec is None or older.codec is None:
-        raise _refused(to, older, "only JSON schemas can be converted without a mapper", "pass a mapper")
-    ours, theirs = (_resolved(codec.shape) for codec in (to.codec, older.codec))
-    problems = sorted(_lost(ours, theirs, ""))
-    if problems:
-        raise _refused(to, older, "; ".join(problems[:8]), "pass a mapper that converts them")
-    return lambda value: to.decode(older.encode(value))
+    if problems := compare(to.descriptor(), older.descriptor()).breaking:
+        raise _refused(to, older, "; ".join(problems), "pass a mapper that converts them")
+    return lambda value: to.decode(to.adapt(older, older.encode(value)))
 
 
-def _resolved(shape: dict[str, Any]) -> dict[str, Any]:
-    """Return a JSON Schema with its references replaced by their definitions, except recursive ones."""
-    definitions = shape.get("$defs", {})
+def find_converter(
+    to: Version, written: dict[str, Any], build: Callable[[dict[str, Any]], Version]
+) -> Convert:
+    """Return the function that converts values of the schema with a descriptor. See `Schema.converter`.
 
-    def follow(node: Any, open_: tuple[str, ...]) -> Any:
-        if isinstance(node, dict):
-            name = str(node.get("$ref", "")).rpartition("/")[2]
-            if name in definitions and name not in open_:
-                return follow(definitions[name], (*open_, name))
-            return {key: follow(item, open_) for key, item in node.items() if key != "$defs"}
-        if isinstance(node, list):
-            return [follow(item, open_) for item in node]
-        return node
+    :param build: makes a schema of a descriptor
+    """
+    identity = identity_of(written)
+    if identity == to.id:
+        return bytes
+    if identity in to.upcasters:
+        return partial(to.upcasters[identity].upcast, to)
+    obstacles = compare(to.descriptor(), written).obstacles
+    if not obstacles:
+        return partial(to.adapt, build(written))
+    for way in to.upcasters.values():
+        if not compare(way.schema.descriptor(), written).obstacles:
+            return _chain(partial(way.schema.adapt, build(written)), partial(way.upcast, to))
+    found = said(f"{written['name']} v{written['version']}")
+    is_newer = written["version"] > to.version
+    raise SchemaMismatch(
+        f"{to.name} v{to.version} does not read {found}: {said('; '.join(obstacles))}",
+        fix="upgrade this program" if is_newer else "convert its values: schema.accepts(Older, mapper)",
+        reason="compat",
+        expected=f"{to.name} v{to.version}",
+        found=found,
+        newer=is_newer,
+    )
 
-    resolved: dict[str, Any] = follow(shape, ())
-    return resolved
 
+def check_successor(route: str, new: dict[str, Any], earlier: Iterable[dict[str, Any]]) -> None:
+    """Check the descriptor of a producer against those that its route has had.
 
-def _lost(ours: dict[str, Any], theirs: dict[str, Any], path: str) -> set[str]:
-    """Return what would be lost in a conversion, as one phrase for each field."""
-    if "properties" not in ours or "properties" not in theirs:
-        same = json.dumps(ours, sort_keys=True) == json.dumps(theirs, sort_keys=True)
-        return set() if same else {f"{path or 'the value'} changes its type"}
-    problems: set[str] = set()
-    mine = ours["properties"]
-    old = theirs["properties"]
-    for name in old.keys() - mine.keys():
-        kind = "required field" if name in theirs.get("required", ()) else "field"
-        problems.add(f"{kind} {path}{name} is removed")
-    for name in mine.keys() - old.keys():
-        if name in ours.get("required", ()):
-            problems.add(f"field {path}{name} is new and has no default")
-    for name in mine.keys() & old.keys():
-        if name in ours.get("required", ()) and name not in theirs.get("required", ()):
-            problems.add(f"field {path}{name} loses its default")
-        now, was = (
-            {key: item for key, item in shape.items() if key != "default"}
-            for shape in (mine[name], old[name])
-        )
-        problems |= _lost(now, was, f"{path}{name}." if "properties" in now else f"{path}{name}")
-    return problems
+    It may be one of them, as after a rollback. Otherwise it must read all of them that have its version.
+
+    :raises SchemaMismatch: with reason `compat` if it does not
+    """
+    known = {identity_of(descriptor): descriptor for descriptor in earlier}
+    if identity_of(new) in known:
+        return
+    for old in known.values():
+        if old["version"] == new["version"] and (obstacles := compare(new, old).obstacles):
+            version = max(descriptor["version"] for descriptor in known.values()) + 1
+            raise SchemaMismatch(
+                f"{route} was shared with a schema that {said(new['name'])} v{new['version']} is not compatible with:"
+                f" {said('; '.join(obstacles))}",
+                fix=f"undo the change, or declare the schema with version={version} and let its readers accept the old one",
+                reason="compat",
+                route=route,
+                expected=said(old["name"]),
+                found=said(new["name"]),
+            )
 
 
 def rewrite_payloads(section: bytes, upcast: Callable[[bytes], bytes | None]) -> bytes:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from importlib import import_module
 from typing import Annotated, Any, Final
 
 import msgspec
+from meshfold._native import check_json
 from meshfold.core.errors import EncodeError, SchemaMismatch
 from meshfold.core.schema.codec import SCALARS, UNFIT, Codec, Rows, finite, said
 
-__all__ = ("read_descriptor",)
+__all__ = ("parse_description", "read_descriptor")
 
 _FAMILIES: Final = ("json", "protobuf", "numpy", "arrow")
 NAME_CHARACTERS_MAX: Final = 256
@@ -22,6 +24,20 @@ class _Descriptor(msgspec.Struct, forbid_unknown_fields=True):
     unit: str | None = None
     shape: dict[str, Any] = {}
     merge: Any = None
+
+
+def parse_description(description: bytes) -> dict[str, Any]:
+    """Return the descriptor in a `Schema.description`. Its shape is not checked, so this needs no library.
+
+    :raises SchemaMismatch: if the bytes are not a descriptor
+    """
+    try:
+        check_json(description)
+        descriptor: dict[str, Any] = json.loads(description)
+        msgspec.convert(descriptor, _Descriptor)
+    except (msgspec.ValidationError, ValueError):
+        raise _refused(description) from None
+    return descriptor
 
 
 def read_descriptor(descriptor: Any) -> dict[str, Any]:
@@ -93,6 +109,10 @@ class _Absent:
     def decode(self, data: bytes) -> Any:
         """Raise SchemaMismatch."""
         raise SchemaMismatch(self._why.what, fix=self._why.fix, **self._why.fields)
+
+    def adapt(self, data: bytes, writer: Codec) -> bytes:
+        """Raise EncodeError."""
+        raise self._refuse()
 
     def rows(self, values: Any) -> Rows | None:
         """Raise EncodeError."""

@@ -16,22 +16,28 @@ import msgspec
 from meshfold._native import check_json, plain_scalar
 from meshfold.core.errors import SchemaMismatch
 from meshfold.core.schema.codec import Codec, Rows, finite, said
+from meshfold.core.schema.json_shape import Shape, alternatives, normal_form
 
 __all__ = ("JsonCodec", "json_codec", "untyped_json")
 
 
 class JsonCodec:
-    """The encoder, decoder and JSON Schema of one type."""
+    """The encoder, decoder and shape of one type.
+
+    :param given: the JSON Schema that the type's library makes; without a type, the normal form itself
+    """
 
     def __init__(
         self,
         declared: Any,
-        shape: dict[str, Any],
+        given: Shape,
         write: Callable[[Any], bytes],
         read: Callable[[bytes], Any],
         builtins: Callable[[Any], Any],
     ) -> None:
-        self.shape = shape
+        self.shape = given if declared is None else normal_form(given)
+        #: whether the type refuses a field that it does not have
+        self.is_closed = declared is not None and _is_closed(given)
         #: the class of all values; None if only the decoder can check them
         self._declared = declared
         self._of = of = _class_of(declared)
@@ -39,7 +45,7 @@ class JsonCodec:
         self._read = read
         self._builtins = builtins
         # Without a Python type the JSON Schema is not examined, so any null is treated as a possible NaN.
-        self._null_hides = of is None or _null_may_hide_a_number(shape)
+        self._null_hides = of is None or _null_may_hide_a_number(self.shape)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return (untyped_json, (self.shape,)) if self._declared is None else (json_codec, (self._declared,))
@@ -60,6 +66,12 @@ class JsonCodec:
         check_json(data)
         return self._read(data)
 
+    def adapt(self, data: bytes, writer: Codec) -> bytes:
+        """Add the defaults of new fields, and leave out those that this type does not have."""
+        if self.is_closed:
+            data = _ENCODER.encode(_known_fields(_plain_json(data), self.shape, self.shape))
+        return self._write(self.decode(data))
+
     def rows(self, values: Any) -> Rows | None:
         """Return None, because values are encoded one by one."""
         return None
@@ -78,7 +90,7 @@ def json_codec(of: Any) -> Codec:
         return _pydantic(of)
     try:
         decoder = msgspec.json.Decoder(of)
-        shape = _without_prose(msgspec.json.schema(of))
+        shape = msgspec.json.schema(of)
     except (TypeError, msgspec.MsgspecError) as error:
         raise SchemaMismatch(
             f"{of!r} has no JSON shape: {said(error)}",
@@ -95,7 +107,7 @@ def untyped_json(shape: dict[str, Any]) -> Codec:
 
 
 def _pydantic(of: Any) -> Codec:
-    from meshfold.core.schema.pydantic_model import unwritten
+    from meshfold.core.schema.pydantic_model import json_schema, unwritten
 
     lost = list(unwritten(of))
     if lost:
@@ -107,8 +119,7 @@ def _pydantic(of: Any) -> Codec:
         )
     return JsonCodec(
         of,
-        # By the names of fields: a model may read another alias than it writes.
-        _without_prose(of.model_json_schema(by_alias=False)),
+        json_schema(of),
         lambda value: cast("bytes", value.model_dump_json(warnings="error", by_alias=False).encode()),
         lambda data: of.model_validate_json(data, strict=True, by_alias=False, by_name=True),
         lambda value: value.model_dump(mode="python", warnings=False, by_alias=False),
@@ -179,20 +190,37 @@ def _refuse_nonfinite(value: Any) -> None:
             _refuse_nonfinite(item)
 
 
-def _without_prose(shape: dict[str, Any]) -> dict[str, Any]:
-    """Remove titles and descriptions from a JSON Schema, so that a changed docstring does not change the identity."""
-
-    def strip(node: Any, names: bool = False) -> Any:
-        if isinstance(node, dict):
-            # Keys under "properties" are field names, and a field may be called title.
-            kept = node.items() if names else ((k, v) for k, v in node.items() if k not in _PROSE)
-            return {key: strip(item, key in _NAMED and not names) for key, item in kept}
-        if isinstance(node, list):
-            return [strip(item) for item in node]
-        return node
-
-    return cast("dict[str, Any]", strip(shape))
+def _is_closed(node: Any) -> bool:
+    if isinstance(node, dict):
+        return node.get("additionalProperties") is False or any(map(_is_closed, node.values()))
+    return isinstance(node, list) and any(map(_is_closed, node))
 
 
-_PROSE = ("description", "title")
-_NAMED = ("properties", "$defs")
+def _plain_json(data: bytes) -> Any:
+    check_json(data)
+    return msgspec.json.decode(data)
+
+
+def _known_fields(value: Any, shape: Shape, root: Shape) -> Any:
+    """Return plain JSON data without the fields that the records of a shape do not have."""
+    if not isinstance(value, dict | list):
+        return value
+    kind = "object" if isinstance(value, dict) else "array"
+    members = [member for member in alternatives(shape, root) if member.get("type") == kind]
+    if not members:
+        return value
+    if isinstance(value, list):
+        items = members[0].get("prefixItems") or [members[0].get("items", {})] * len(value)
+        return [_known_fields(item, part, root) for item, part in zip(value, items, strict=False)]
+    record = max(members, key=lambda member: _likeness(value, member))
+    of_any_key = dict.fromkeys(value, record.get("additionalProperties", {}))
+    fields: dict[str, Any] = record.get("properties", of_any_key)
+    return {name: _known_fields(item, fields[name], root) for name, item in value.items() if name in fields}
+
+
+def _likeness(value: dict[str, Any], record: Shape) -> tuple[bool, int]:
+    """Rank a member of a union: whether the value has its tags and required fields, and how many of its fields."""
+    fields = record.get("properties", {})
+    shared = value.keys() & fields.keys()
+    has_tags = all(value[name] in fields[name]["enum"] for name in shared if "enum" in fields[name])
+    return has_tags and value.keys() >= set(record.get("required", ())), len(shared)

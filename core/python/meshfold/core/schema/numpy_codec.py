@@ -11,7 +11,7 @@ import sys
 from typing import Any, Final
 
 from meshfold.core.errors import SchemaMismatch
-from meshfold.core.schema.codec import VALUE_BYTES_MAX, Rows, finite, missing, said
+from meshfold.core.schema.codec import VALUE_BYTES_MAX, Codec, Rows, finite, missing, said
 
 try:
     import numpy
@@ -91,6 +91,10 @@ class NumpyCodec:
         array.flags.writeable = False
         self._check(array)
         return array[()] if not self.axes else array
+
+    def adapt(self, data: bytes, writer: Codec) -> bytes:
+        """Widen the numbers."""
+        return self.encode(numpy.asarray(writer.decode(data)).astype(self.dtype))
 
     def column(self, data: bytes, count: int) -> Any:
         """Return many values as one read-only array with one further axis in front."""

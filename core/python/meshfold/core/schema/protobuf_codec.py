@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final, cast
 
 from meshfold.core.errors import SchemaMismatch
-from meshfold.core.schema.codec import Rows, finite, missing
+from meshfold.core.schema.codec import Codec, Rows, finite, missing
 
 try:
     from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
@@ -57,6 +57,13 @@ class ProtobufCodec:
         if message.ByteSize() != known:
             raise ValueError(f"the message has fields that {self.name} does not have")
         return message
+
+    def adapt(self, data: bytes, writer: Codec) -> bytes:
+        """Leave out the fields that this class does not have."""
+        writer.decode(data)
+        message = self._of.FromString(data)
+        message.DiscardUnknownFields()
+        return self.encode(message)
 
     def rows(self, values: Any) -> Rows | None:
         """Return None, because messages are encoded one by one."""

@@ -1,4 +1,4 @@
-"""Finds fields that a pydantic model does not write as JSON, when the schema is made and not at the first publish."""
+"""The JSON Schema of a pydantic model, and the fields that it does not write. Both are found when the schema is made."""
 
 from __future__ import annotations
 
@@ -7,8 +7,20 @@ from collections.abc import Iterator
 from typing import Annotated, Any, get_args, get_origin, get_type_hints, is_typeddict
 
 from pydantic import BaseModel, PlainSerializer, Secret, SecretBytes, SecretStr, WrapSerializer
+from pydantic.json_schema import GenerateJsonSchema
 
-__all__ = ("unwritten",)
+__all__ = ("json_schema", "unwritten")
+
+
+class _Generator(GenerateJsonSchema):
+    def decimal_schema(self, schema: Any) -> dict[str, Any]:
+        """Describe a decimal as it is written. pydantic's own description differs between its versions."""
+        return {"type": "string", "format": "decimal"}
+
+
+def json_schema(model: type[BaseModel]) -> dict[str, Any]:
+    """Return the JSON Schema of a model by the names of its fields, because it may read another alias than it writes."""
+    return model.model_json_schema(by_alias=False, schema_generator=_Generator)
 
 
 def unwritten(model: type[BaseModel]) -> Iterator[str]:

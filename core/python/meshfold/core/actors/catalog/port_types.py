@@ -112,5 +112,4 @@ def gathered_schema(word: str, inputs: Mapping[str, Schema[Any]], *, joined: boo
 
 def _shape(schema: Schema[Any]) -> dict[str, Any]:
     shape: dict[str, Any] = schema.descriptor().get("shape", {}) if schema.kind == "json" else {}
-    named: dict[str, Any] = shape.get("$defs", {}).get(shape.get("$ref", "").rpartition("/")[2], shape)
-    return named
+    return shape

@@ -1,0 +1,297 @@
+"""`Changes`: how the schema that reads differs from the one that wrote. It compares descriptors, so it needs no library.
+
+A schema reads another one by itself if every value of that one means the same in it: fields with defaults were added or removed,
+but not both, and numbers, enums, unions and limits only widen. Descriptors may come from other nodes, so the work is bounded.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from meshfold.core.schema.codec import SCALARS, UNFIT
+from meshfold.core.schema.json_shape import LOWER_LIMITS, UPPER_LIMITS, Shape, alternatives
+
+__all__ = ("Changes", "compare")
+
+#: Pairs of types that one comparison looks at.
+STEPS_MAX: Final = 20_000
+#: Differences of one sort that are kept.
+LISTED_MAX: Final = 8
+#: The numbers of protobuf's types: written, and read with the same bytes. int32 and uint32 to 64 bits, and sint32 to sint64.
+_PROTOBUF_WIDER: Final = ((5, 3), (13, 4), (13, 3), (17, 18))
+_ARROW_FLOATS: Final = {"halffloat": "<f2", "float": "<f4", "double": "<f8"}
+
+
+@dataclass(slots=True)
+class Changes:
+    """The differences, as phrases for people."""
+
+    #: what only a mapper can convert
+    breaking: list[str] = field(default_factory=list[str])
+    #: another version or name
+    renamed: list[str] = field(default_factory=list[str])
+    #: the paths of fields with defaults
+    added: list[str] = field(default_factory=list[str])
+    removed: list[str] = field(default_factory=list[str])
+
+    @property
+    def obstacles(self) -> list[str]:
+        """Why the values are not read without `accepts`. Empty if they are."""
+        reasons = [*self.renamed, *self.breaking]
+        if self.added and self.removed:
+            reasons.append(f"field {self.removed[0]} is removed while {self.added[0]} is added")
+        return reasons
+
+    def include(self, part: Changes, name: str = "") -> None:
+        """Add the changes of a part of the value, such as a field with this name."""
+        for ours, theirs in (
+            (self.breaking, part.breaking),
+            (self.added, part.added),
+            (self.removed, part.removed),
+        ):
+            ours += [_inside(name, phrase) for phrase in theirs[: max(0, LISTED_MAX - len(ours))]]
+
+    def only_in_reader(self, name: str, *, required: bool) -> None:
+        """Note a field that the writer does not have."""
+        if required:
+            self.breaking.append(f"{name} is new and has no default")
+        else:
+            self.added.append(name)
+
+    def only_in_writer(self, name: str, *, required: bool) -> None:
+        """Note a field that the reader does not have."""
+        if required:
+            self.breaking.append(f"{name} is removed and had no default")
+        else:
+            self.removed.append(name)
+
+
+def _inside(name: str, phrase: str) -> str:
+    """A phrase about a value itself begins with a space. One about a field begins with the field's path."""
+    return name + phrase if not name or phrase.startswith(" ") else f"{name}.{phrase}"
+
+
+def _retyped() -> Changes:
+    return Changes([" changes its type"])
+
+
+def compare(reader: dict[str, Any], writer: dict[str, Any]) -> Changes:
+    """Return the changes between two descriptors. A shape that is not valid is a breaking change."""
+    changes = Changes()
+    kind = reader["kind"]
+    if kind != writer["kind"] and (writer["kind"], kind) != ("int", "float"):
+        changes.breaking.append(f"{writer['kind']} becomes {kind}")
+    elif kind in _SHAPES:
+        try:
+            changes.include(_SHAPES[kind](reader.get("shape", {}), writer.get("shape", {})))
+        except UNFIT:
+            changes.breaking.append("its shape is not valid, or too complex to compare")
+    changes.breaking = [f"the value{text}" if text[0] == " " else text for text in changes.breaking]
+    for key, label in (("unit", "unit"), ("merge", "merge rule")):
+        if reader.get(key) != writer.get(key):
+            changes.breaking.append(f"the {label} {writer.get(key)} becomes {reader.get(key)}")
+    if reader["version"] != writer["version"]:
+        changes.renamed.append("it is another version")
+    # Only its name says what a scalar means, as in `Schema.int("ns")`.
+    has_names = reader["name"] != kind or writer["name"] != writer["kind"]
+    if kind in SCALARS.values() and has_names and reader["name"] != writer["name"]:
+        changes.renamed.append("it has another name")
+    return changes
+
+
+class _JsonComparison:
+    def __init__(self, reader: Shape, writer: Shape) -> None:
+        self._reader = reader
+        self._writer = writer
+        #: by the identities of both parts. A pair that is being compared has no changes, which ends a recursion
+        self._known: dict[tuple[int, int], Changes] = {}
+        self._steps = 0
+
+    def of(self, reader: Shape, writer: Shape) -> Changes:
+        """Each member of the writer's union is read by the member of the reader's that is most like it."""
+        changes = Changes()
+        offered = alternatives(reader, self._reader)
+        for written in alternatives(writer, self._writer):
+            for member in [{"enum": [value]} for value in written.get("enum", ())] or [written]:
+                changes.include(min((self._member(read, member) for read in offered), key=_distance))
+        return changes
+
+    def _member(self, reader: Shape, writer: Shape) -> Changes:
+        self._steps += 1
+        if self._steps > STEPS_MAX:
+            raise RecursionError
+        if not reader:
+            return Changes()
+        if "enum" in writer:
+            return _value_changes(reader, writer["enum"][0])
+        pair = id(reader), id(writer)
+        if pair not in self._known:
+            self._known[pair] = Changes()
+            self._known[pair] = self._typed(reader, writer)
+        return self._known[pair]
+
+    def _typed(self, reader: Shape, writer: Shape) -> Changes:
+        kinds = writer.get("type"), reader.get("type")
+        if "enum" in reader or (kinds[0] != kinds[1] and kinds != ("integer", "number")):
+            return _retyped()
+        if reader.get("format") != writer.get("format") or ("properties" in reader) != (
+            "properties" in writer
+        ):
+            return _retyped()
+        if len(reader.get("prefixItems", ())) != len(writer.get("prefixItems", ())):
+            return _retyped()
+        changes = self._record(reader, writer) if "properties" in reader else Changes()
+        changes.breaking += [f" has a narrower {rule}" for rule in _narrower(reader, writer)]
+        for key in ("items", "additionalProperties"):
+            if key in reader:
+                changes.include(self.of(reader[key], writer.get(key, _ANY)))
+        for place, item in enumerate(reader.get("prefixItems", ())):
+            changes.include(self.of(item, writer["prefixItems"][place]), str(place))
+        return changes
+
+    def _record(self, reader: Shape, writer: Shape) -> Changes:
+        changes = Changes()
+        needed = set(reader.get("required", ()))
+        promised = set(writer.get("required", ()))
+        for name in sorted(reader["properties"].keys() | writer["properties"].keys()):
+            if name not in writer["properties"]:
+                changes.only_in_reader(name, required=name in needed)
+            elif name not in reader["properties"]:
+                changes.only_in_writer(name, required=name in promised)
+            else:
+                changes.include(self.of(reader["properties"][name], writer["properties"][name]), name)
+        return changes
+
+
+_ANY: Final[Shape] = {}
+_JSON_TYPES: Final[dict[type, tuple[str, ...]]] = {
+    type(None): ("null",),
+    bool: ("boolean",),
+    int: ("integer", "number"),
+    float: ("number",),
+    str: ("string",),
+}
+
+
+def _value_changes(reader: Shape, value: Any) -> Changes:
+    if "enum" in reader:
+        known = any(value == member and type(value) is type(member) for member in reader["enum"])
+    else:
+        known = reader.keys() == {"type"} and reader["type"] in _JSON_TYPES.get(type(value), ())
+    return Changes() if known else Changes([f" cannot be {value!r} any more"])
+
+
+def _distance(changes: Changes) -> tuple[bool, bool, int]:
+    count = len(changes.breaking) + len(changes.added) + len(changes.removed)
+    return bool(changes.breaking), changes == _retyped(), count
+
+
+def _narrower(reader: Shape, writer: Shape) -> list[str]:
+    """Return the rules of the reader that a value of the writer may break."""
+    rules: list[str] = [
+        rule for rule in LOWER_LIMITS if rule in reader and writer.get(rule, -_INF) < reader[rule]
+    ]
+    rules += [rule for rule in UPPER_LIMITS if rule in reader and writer.get(rule, _INF) > reader[rule]]
+    exact = ("multipleOf", "pattern", "uniqueItems")
+    return rules + [rule for rule in exact if rule in reader and writer.get(rule) != reader[rule]]
+
+
+_INF: Final = float("inf")
+
+
+def _json(reader: Shape, writer: Shape) -> Changes:
+    return _JsonComparison(reader, writer).of(reader, writer)
+
+
+def _protobuf(reader: Shape, writer: Shape) -> Changes:
+    """Fields are matched by their numbers, and must keep their names."""
+    compared: set[tuple[str, str]] = set()
+
+    def of_types(read: str, written: str) -> Changes:
+        changes = Changes()
+        if (read, written) in compared:
+            return changes
+        compared.add((read, written))
+        if len(compared) > STEPS_MAX:
+            raise RecursionError
+        ours = reader["types"][read]
+        theirs = writer["types"][written]
+        if "enum" in ours:
+            lost = [value for value in theirs["enum"] if value not in ours["enum"]]
+            return Changes([f" cannot be {label} any more" for label, _ in lost])
+        fields = {row["number"]: row for row in theirs["fields"]}
+        for row in ours["fields"]:
+            old = fields.pop(row["number"], None)
+            if old is None:
+                changes.only_in_reader(row["name"], required=row.get("required", False))
+            elif row["name"] != old["name"]:
+                changes.breaking.append(f"{old['name']} becomes {row['name']}")
+            elif not _same_protobuf_field(row, old):
+                changes.include(_retyped(), row["name"])
+            elif "of" in row:
+                changes.include(of_types(row["of"], old["of"]), row["name"])
+        for old in fields.values():
+            changes.only_in_writer(old["name"], required=old.get("required", False))
+        return changes
+
+    return of_types(reader["message"], writer["message"])
+
+
+def _same_protobuf_field(reader: Shape, writer: Shape) -> bool:
+    fits = reader["type"] == writer["type"] or (writer["type"], reader["type"]) in _PROTOBUF_WIDER
+    return fits and all(reader.get(key) == writer.get(key) for key in ("repeated", "required", "oneof"))
+
+
+def _holds(reader: Any, writer: Any) -> bool:
+    """Return whether a type has every value of another one exactly. Numbers are spelled as in NumPy, such as `<f8`."""
+    ours, theirs = (re.fullmatch(r"[<|]([iuf])(\d+)", str(spelling)) for spelling in (reader, writer))
+    if ours is None or theirs is None or reader == writer:
+        return bool(reader == writer)
+    # An int fits a float or a signed int of at least twice its size.
+    return int(ours[2]) > int(theirs[2]) and "uif".index(ours[1]) >= "uif".index(theirs[1])
+
+
+def _numpy(reader: Shape, writer: Shape) -> Changes:
+    ours, theirs = (
+        [["", shape["dtype"]]] if isinstance(shape["dtype"], str) else shape["dtype"]
+        for shape in (reader, writer)
+    )
+    fits = len(ours) == len(theirs) and all(
+        read[0] == written[0] and read[2:] == written[2:] and _holds(read[1], written[1])
+        for read, written in zip(ours, theirs, strict=True)
+    )
+    return Changes() if fits and reader["shape"] == writer["shape"] else _retyped()
+
+
+def _arrow(reader: Shape, writer: Shape) -> Changes:
+    """The default of a column that may be null is null."""
+    changes = Changes()
+    columns = {row["name"]: row for row in writer["fields"]}
+    for row in reader["fields"]:
+        old = columns.pop(row["name"], None)
+        if old is None:
+            changes.only_in_reader(row["name"], required=not row["nullable"])
+        elif old["nullable"] > row["nullable"] or not _holds(_spelled(row["type"]), _spelled(old["type"])):
+            changes.include(_retyped(), row["name"])
+    for old in columns.values():
+        changes.only_in_writer(old["name"], required=not old["nullable"])
+    return changes
+
+
+def _spelled(arrow_type: Any) -> Any:
+    if not isinstance(arrow_type, str):
+        return arrow_type
+    if integer := re.fullmatch(r"(u?)int(\d+)", arrow_type):
+        return f"<{integer[1] or 'i'}{int(integer[2]) // 8}"
+    return _ARROW_FLOATS.get(arrow_type, arrow_type)
+
+
+_SHAPES: Final[dict[str, Callable[[Shape, Shape], Changes]]] = {
+    "json": _json,
+    "protobuf": _protobuf,
+    "numpy": _numpy,
+    "arrow": _arrow,
+}
