@@ -12,7 +12,7 @@ from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import Fenced, MeshfoldError, TransportTimeout, WiringError
 from meshfold.core.model.policy import FlowPolicy
-from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.base.reply import Reply, is_inside
 from meshfold.mesh.live.base import Bridge, Level
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
@@ -192,7 +192,7 @@ class DurableShare(Bridge):
 
     def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
         seq = self._queue.last_seq()
-        if threading.get_ident() == self._loop_thread and self.options.token is None:
+        if is_inside(self._loop) and self.options.token is None:
             # A task would add a tenth to the time of a single event.
             return Reply(self._when(level, seq, timeout_s), self._loop)
         return Reply(self._wait(level, seq, timeout_s), self._loop)
