@@ -3,7 +3,8 @@
 //! Rules
 //! - An entry stays until every group has acknowledged it. The capacity limits the number of entries, whether they are
 //!   waiting or leased.
-//! - The order within a lane never changes. An entry that is returned goes back to the head of its lane.
+//! - An entry that is returned goes back to its place in its lane. During its pause the whole lane waits, or only its
+//!   key.
 //! - An expired lease counts as a negative acknowledgement. After the last attempt, the entry goes to the poison route.
 //! - The current time is passed with each call.
 
@@ -19,7 +20,9 @@ use crate::ring::BEYOND_MAX;
 use crate::taint;
 
 mod group;
+mod jobs;
 mod lanes;
+mod pauses;
 mod saved;
 
 use group::{Group, Lease, Past};
@@ -94,6 +97,8 @@ pub struct Policy {
     pub backoff_factor: f64,
     /// The longest pause, ns.
     pub backoff_max_ns: i64,
+    /// Whether an entry in its pause holds up only its own key, and not its whole lane.
+    pub pauses_by_key: bool,
     /// How long a producer waits for a full mailbox with the rule `block`, ns. 0: without limit.
     pub block_ns: i64,
     /// For `WeightedFair`: the number of turns of each key. The default is 1.
@@ -158,6 +163,8 @@ pub struct Delivery {
     pub attempt: u32,
     /// When the lease expires, ns.
     pub deadline: i64,
+    /// Whether a consumer may have begun with the entry in a delivery that did not count as an attempt.
+    pub doubtful: bool,
 }
 
 /// An entry for the poison route.
@@ -175,6 +182,8 @@ pub struct Poisoned {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
     Retry,
+    /// With this pause, ns.
+    RetryAfter(i64),
     Poison,
     RanOut,
 }
@@ -476,8 +485,14 @@ impl Mailbox {
         self.tick(now);
         let known = self.groups.get_mut(group)?;
         let affine = (self.policy.mode == Mode::KeyAffine).then_some((member, &known.members));
-        let arrival = known.lanes.pick(now, affine)?;
-        let entry = self.entries.get(&arrival)?;
+        let (arrival, entry) = loop {
+            let arrival = known.lanes.pick(now, affine)?;
+            let entry = self.entries.get(&arrival)?;
+            if !known.lanes.set_aside_if_paused(&entry.event, arrival) {
+                break (arrival, entry);
+            }
+        };
+        let doubtful = known.lanes.is_doubtful(arrival);
         self.tickets += 1;
         let attempt = known.lanes.begin(&entry.event, arrival, member);
         let deadline = now.saturating_add(self.policy.lease_ns);
@@ -495,17 +510,18 @@ impl Mailbox {
         self.leased.insert(self.tickets, group.into());
         self.ends.insert((deadline, self.tickets));
         Some(Delivery {
-            event: self.marked(&entry.event, attempt),
+            event: self.marked(&entry.event, attempt > 1 || doubtful),
             ticket: self.tickets,
             attempt,
             deadline,
+            doubtful,
         })
     }
 
     /// Return an event with the taints of a delivery.
-    fn marked(&self, event: &Arc<Event>, attempt: u32) -> Arc<Event> {
+    fn marked(&self, event: &Arc<Event>, repeated: bool) -> Arc<Event> {
         let mut marks = 0;
-        if attempt > 1 {
+        if repeated {
             marks |= DELIVERY_DUPLICATED;
         }
         if self.policy.ordering == Ordering::Unordered {
@@ -602,8 +618,11 @@ impl Mailbox {
             self.settle(lease.arrival);
             return;
         }
-        let after = now.saturating_add(self.policy.pause_ns(lease.attempt));
-        group.lanes.back(&entry.event, lease.arrival, after);
+        let pause_ns = match end {
+            End::RetryAfter(pause_ns) => pause_ns,
+            _ => self.policy.pause_ns(lease.attempt),
+        };
+        group.lanes.back(&entry.event, lease.arrival, now, pause_ns);
     }
 
     /// End expired leases, and drop entries whose time to live is over.

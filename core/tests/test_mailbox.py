@@ -667,3 +667,17 @@ def test_the_pauses_of_an_entry_grow_as_its_retry_says_and_survive_a_manifest() 
     assert delivered_at == [0, 1, 4, 13, 23]
     (entry,) = graph.manifest().mailboxes
     assert descriptor_of(entry).retry == retry
+
+
+def test_with_unordered_a_pause_holds_up_only_its_own_key() -> None:
+    clock = ManualClock()
+    graph = Graph(clock=clock)
+    orders = box(graph, ordering_policy="unordered", retry=Retry(1, backoff=5.0))
+    for number, key in enumerate(("stuck", None, "stuck", "other", None)):
+        orders.publish(number, key=key)
+    consumer = orders.consumer()
+    for _ in range(2):
+        next(iter(consumer)).nack()
+    assert [delivery.value for delivery in consumer] == [3, 4]
+    clock.advance(5)
+    assert [delivery.value for delivery in consumer] == [0, 1, 2]

@@ -15,6 +15,9 @@ use crate::route::RouteBase;
 /// (name, members, waiting, leased, (deliveries, redeliveries, acks, nacks, poisoned)).
 type GroupRow = (String, Vec<String>, usize, usize, [u64; 5]);
 
+/// The start of the guard that delays a job. The rest is a wall time in ns.
+const NOT_BEFORE: &str = "not_before ";
+
 /// The jobs of a queue. Times are ns of one steady clock.
 #[pyclass(module = "meshfold._native")]
 pub(crate) struct JobTable {
@@ -33,6 +36,14 @@ fn arriving(event: &Event, now: i64) -> Arc<Inner> {
     })
 }
 
+/// The wall time before which a job must not be delivered.
+fn not_before(job: &Inner) -> Option<i64> {
+    let guards = job.guards.iter();
+    guards
+        .filter_map(|guard| guard.strip_prefix(NOT_BEFORE)?.parse().ok())
+        .max()
+}
+
 #[pymethods]
 #[allow(
     clippy::needless_pass_by_value,
@@ -48,11 +59,17 @@ impl JobTable {
         Ok(Self { mailbox, route })
     }
 
-    /// Add jobs until one does not fit. Return how many were added.
-    fn offer(&mut self, jobs: Vec<PyRef<'_, Event>>, now: i64) -> usize {
+    /// Add jobs until one does not fit. Return how many were added. `wall` is the wall time at `now`.
+    fn offer(&mut self, jobs: Vec<PyRef<'_, Event>>, now: i64, wall: i64) -> usize {
         let added = jobs.iter().take_while(|job| {
             let bytes = job.inner.payload.as_ref().map_or(0, |p| p.len());
-            self.mailbox.fits(bytes) && self.mailbox.offer(arriving(job, now), now, true)
+            let added =
+                self.mailbox.fits(bytes) && self.mailbox.offer(arriving(job, now), now, true);
+            if added && let Some(due) = not_before(&job.inner).filter(|due| *due > wall) {
+                self.mailbox
+                    .delay_newest(now.saturating_add(due.saturating_sub(wall)));
+            }
+            added
         });
         added.count()
     }
@@ -90,12 +107,12 @@ impl JobTable {
         leased
     }
 
-    /// Return the leases of a member as (ticket, attempt, deadline, job).
-    fn held(&self, py: Python<'_>, group: &str, member: &str) -> Vec<(u64, u32, i64, Event)> {
+    /// Return the leases of a member as (ticket, attempt, doubtful, job).
+    fn held(&self, py: Python<'_>, group: &str, member: &str) -> Vec<(u64, u32, bool, Event)> {
         let held = self.mailbox.held(group, member).into_iter();
         held.map(|one| {
             let job = Event::new(one.event, self.route.clone_ref(py));
-            (one.ticket, one.attempt, one.deadline, job)
+            (one.ticket, one.attempt, one.doubtful, job)
         })
         .collect()
     }
@@ -106,6 +123,38 @@ impl JobTable {
 
     fn nack(&mut self, ticket: u64, retryable: bool, why: &str, now: i64) {
         self.mailbox.nack(ticket, retryable, now, why);
+    }
+
+    fn retry_after(&mut self, ticket: u64, pause: i64, why: &str, now: i64) {
+        self.mailbox.retry_after(ticket, pause, now, why);
+    }
+
+    fn release(&mut self, ticket: u64, pause: i64, doubtful: bool, now: i64) {
+        self.mailbox.release(ticket, pause, doubtful, now);
+    }
+
+    /// Return all jobs as (arrival, job).
+    fn jobs(&self, py: Python<'_>) -> Vec<(u64, Event)> {
+        let all = self.mailbox.entries();
+        all.map(|(arrival, job)| (arrival, Event::new(job.clone(), self.route.clone_ref(py))))
+            .collect()
+    }
+
+    fn replace_payload(&mut self, arrival: u64, payload: &[u8]) {
+        self.mailbox.replace_payload(arrival, payload);
+    }
+
+    fn remove(&mut self, arrival: u64) -> Vec<String> {
+        self.mailbox.remove(arrival)
+    }
+
+    fn shorten_pauses(&mut self, by: i64) {
+        self.mailbox.shorten_pauses(by);
+    }
+
+    #[getter]
+    fn set_aside(&self) -> usize {
+        self.mailbox.set_aside()
     }
 
     /// End expired leases and waits. Return when to call this next.

@@ -4,8 +4,8 @@ use std::collections::{HashMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
+use super::Policy;
 use super::lanes::Lanes;
-use super::{Mode, Policy};
 
 /// Number of settled deliveries that a group remembers, to answer late acknowledgements.
 const RECENT_MAX: usize = 4096;
@@ -73,11 +73,7 @@ impl Group {
         Self {
             permanent: false,
             members: Vec::new(),
-            lanes: Lanes::new(
-                policy.ordering,
-                policy.mode == Mode::KeyAffine,
-                policy.weights.clone(),
-            ),
+            lanes: Lanes::new(policy),
             leases: HashMap::new(),
             counters: GroupCounters::default(),
             recent: HashMap::new(),

@@ -1,17 +1,19 @@
 //! The order in which a group gets entries. Entries are sorted into lanes, and a rule selects the next lane.
 //!
 //! `fifo` has a single lane. The other rules have a lane for each class, key or producer. If the head of a lane waits
-//! before its next attempt, the whole lane waits, so the order within a lane never changes.
+//! before its next attempt, the whole lane waits, so the order within a lane never changes. With `pauses_by_key` the
+//! entry is set aside instead, and only the entries of its key wait with it.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use super::Ordering;
+use super::pauses::{Pauses, Subject};
+use super::{Mode, Ordering, Policy};
 use crate::event::Event;
 
 /// Identifies a lane: a class (inverted, so that the highest comes first), and a key or producer.
-type LaneKey = (u8, Vec<u8>);
+pub(super) type LaneKey = (u8, Vec<u8>);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Lane {
@@ -34,32 +36,40 @@ pub(super) struct Lanes {
     /// The lanes in the order of their turns.
     turn: VecDeque<LaneKey>,
     attempts: HashMap<u64, u32>,
+    /// Entries with which a consumer may have begun, although that did not count as an attempt.
+    doubtful: BTreeSet<u64>,
+    pauses_by_key: bool,
+    pub(super) pauses: Pauses,
+    /// Entries in the lanes, without those that are set aside.
     waiting: usize,
     /// The earliest time at which a waiting lane can continue. None if no lane waits.
     soonest: Option<i64>,
 }
 
 impl Lanes {
-    pub(super) fn new(ordering: Ordering, affine: bool, weights: BTreeMap<String, u32>) -> Self {
+    pub(super) fn new(policy: &Policy) -> Self {
         Self {
-            ordering,
-            affine,
-            weights,
+            ordering: policy.ordering,
+            affine: policy.mode == Mode::KeyAffine,
+            weights: policy.weights.clone(),
             by_key: BTreeMap::new(),
             turn: VecDeque::new(),
             attempts: HashMap::new(),
+            doubtful: BTreeSet::new(),
+            pauses_by_key: policy.pauses_by_key,
+            pauses: Pauses::default(),
             waiting: 0,
             soonest: None,
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.waiting
+        self.waiting + self.pauses.len()
     }
 
     pub(super) fn all(&self) -> Vec<u64> {
         let waiting = self.by_key.values().flat_map(|lane| lane.waiting.iter());
-        waiting.copied().collect()
+        waiting.copied().chain(self.pauses.arrivals()).collect()
     }
 
     fn key(&self, event: &Event) -> LaneKey {
@@ -137,14 +147,85 @@ impl Lanes {
         None
     }
 
-    /// Reactivate lanes whose waiting time is over. Returns whether there were any.
+    /// Reactivate lanes and entries whose waiting time is over. Returns whether there were any.
     pub(super) fn refresh(&mut self, now: i64) -> bool {
+        let due = self.pauses.take_due(now);
+        for (arrival, key) in &due {
+            self.insert(key, *arrival);
+        }
         let over = self.soonest.is_some_and(|soonest| soonest <= now);
         if over {
             let later = self.by_key.values().map(|lane| lane.after);
             self.soonest = later.filter(|after| *after > now).min();
         }
-        over
+        over || !due.is_empty()
+    }
+
+    /// Put an entry into a lane, at the place of its arrival.
+    fn insert(&mut self, key: &LaneKey, arrival: u64) {
+        let lane = self.lane(key);
+        let place = lane.waiting.partition_point(|waiting| *waiting < arrival);
+        lane.waiting.insert(place, arrival);
+        self.waiting += 1;
+    }
+
+    /// Take an entry out of its lane, if it is there.
+    fn take(&mut self, key: &LaneKey, arrival: u64) {
+        if let Some(lane) = self.by_key.get_mut(key) {
+            let before = lane.waiting.len();
+            take_out(&mut lane.waiting, arrival);
+            self.waiting -= before - lane.waiting.len();
+        }
+        self.tidy(key);
+    }
+
+    /// What waits during the pause of an entry. Only `keyed_fifo` treats the entries without a key as one key.
+    fn subject(&self, event: &Event, arrival: u64) -> Subject {
+        match &event.key {
+            Some(key) => Subject::Key(key.to_string()),
+            None if self.ordering == Ordering::KeyedFifo => Subject::Key(String::new()),
+            None => Subject::Entry(arrival),
+        }
+    }
+
+    /// Set a waiting entry aside if its key has a pause. Returns whether it has.
+    pub(super) fn set_aside_if_paused(&mut self, event: &Event, arrival: u64) -> bool {
+        if self.pauses.len() == 0 {
+            return false;
+        }
+        let subject = self.subject(event, arrival);
+        let Some(until) = self.pauses.until(&subject) else {
+            return false;
+        };
+        let key = self.key(event);
+        self.take(&key, arrival);
+        self.pauses.add(subject, until, arrival, key);
+        true
+    }
+
+    /// Set a waiting entry aside, and nothing with it.
+    pub(super) fn delay(&mut self, event: &Event, arrival: u64, until: i64) {
+        let key = self.key(event);
+        self.take(&key, arrival);
+        self.pauses
+            .add(Subject::Entry(arrival), until, arrival, key);
+    }
+
+    pub(super) fn is_doubtful(&self, arrival: u64) -> bool {
+        self.doubtful.contains(&arrival)
+    }
+
+    /// Take back the count of `begin`.
+    pub(super) fn undo_attempt(&mut self, arrival: u64, doubtful: bool) {
+        match self.attempts.get_mut(&arrival) {
+            Some(attempts) if *attempts > 1 => *attempts -= 1,
+            _ => {
+                self.attempts.remove(&arrival);
+            }
+        }
+        if doubtful {
+            self.doubtful.insert(arrival);
+        }
     }
 
     fn weight(&self, key: &LaneKey) -> u32 {
@@ -174,19 +255,23 @@ impl Lanes {
     /// Record that a delivered entry is settled.
     pub(super) fn finish(&mut self, event: &Event, arrival: u64) {
         self.attempts.remove(&arrival);
+        self.doubtful.remove(&arrival);
         self.land(event);
     }
 
-    /// Put a delivered entry back at the head of its lane.
-    pub(super) fn back(&mut self, event: &Event, arrival: u64, after: i64) {
+    /// Put a delivered entry back, to be delivered again after a pause.
+    pub(super) fn back(&mut self, event: &Event, arrival: u64, now: i64, pause_ns: i64) {
         let key = self.key(event);
-        let lane = self.lane(&key);
-        // If several entries are being delivered, restore their order of arrival, whichever returns first.
-        let place = lane.waiting.partition_point(|waiting| *waiting < arrival);
-        lane.waiting.insert(place, arrival);
-        lane.after = lane.after.max(after);
-        self.waiting += 1;
-        self.soonest = Some(self.soonest.map_or(after, |soonest| soonest.min(after)));
+        let after = now.saturating_add(pause_ns);
+        if self.pauses_by_key && pause_ns > 0 {
+            let subject = self.subject(event, arrival);
+            self.pauses.add(subject, after, arrival, key);
+        } else {
+            self.insert(&key, arrival);
+            let lane = self.lane(&key);
+            lane.after = lane.after.max(after);
+            self.soonest = Some(self.soonest.map_or(after, |soonest| soonest.min(after)));
+        }
         self.land(event);
     }
 
@@ -204,13 +289,14 @@ impl Lanes {
     /// Remove an entry that was not delivered.
     pub(super) fn remove(&mut self, event: &Event, arrival: u64) {
         let key = self.key(event);
-        if let Some(lane) = self.by_key.get_mut(&key) {
-            let before = lane.waiting.len();
-            take_out(&mut lane.waiting, arrival);
-            self.waiting -= before - lane.waiting.len();
+        self.take(&key, arrival);
+        if self.pauses.len() > 0 {
+            let subject = self.subject(event, arrival);
+            self.pauses.remove(&subject, arrival);
+            self.pauses.remove(&Subject::Entry(arrival), arrival);
         }
         self.attempts.remove(&arrival);
-        self.tidy(&key);
+        self.doubtful.remove(&arrival);
     }
 
     /// Remove an empty lane, so that old keys use no memory.
@@ -225,9 +311,10 @@ impl Lanes {
         }
     }
 
-    /// Return the earliest time at which a waiting lane can continue.
+    /// Return the earliest time at which a waiting lane or entry can continue.
     pub(super) fn earliest(&self) -> Option<i64> {
-        self.soonest.filter(|_| self.waiting > 0)
+        let lanes = self.soonest.filter(|_| self.waiting > 0);
+        lanes.into_iter().chain(self.pauses.soonest()).min()
     }
 }
 

@@ -63,13 +63,18 @@ impl Mailbox {
 
     /// Return the deliveries that are leased to a member, in the order of their tickets.
     pub fn held(&self, group: &str, member: &str) -> Vec<Delivery> {
-        let leases = self.groups.get(group).into_iter().flat_map(|g| &g.leases);
+        let Some(group) = self.groups.get(group) else {
+            return Vec::new();
+        };
+        let leases = group.leases.iter();
         let mut held: Vec<_> = leases
             .filter(|(_, lease)| lease.member == member)
             .filter_map(|(ticket, lease)| {
                 let event = &self.entries.get(&lease.arrival)?.event;
+                let doubtful = group.lanes.is_doubtful(lease.arrival);
                 Some(Delivery {
-                    event: self.marked(event, lease.attempt),
+                    event: self.marked(event, lease.attempt > 1 || doubtful),
+                    doubtful,
                     ticket: *ticket,
                     attempt: lease.attempt,
                     deadline: lease.deadline,

@@ -28,7 +28,7 @@ POISON = route("line", "out", "poison", schema=Schema.int())
 @pytest.fixture(autouse=True)
 def patient_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     """No consumer counts as silent, however busy the machine is."""
-    monkeypatch.setattr("meshfold.mesh.work.queues.queue_task.SILENT_NS", 600 * 10**9)
+    monkeypatch.setattr("meshfold.mesh.work.queues.members.SILENT_NS", 600 * 10**9)
 
 
 async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> None:
@@ -102,8 +102,8 @@ async def test_the_result_of_an_expired_lease_is_dropped(mesh: LocalMesh) -> Non
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(JOBS, contract="at_least_once")
         hub.graph.publish(JOBS, 1)
-        queue = a.queue("slow", JOBS, MailboxDescriptor(lease=0.2, retry=Retry(999, backoff=0)), results=DONE)
-        consumer = queue.consumer()
+        queue = a.queue("slow", JOBS, MailboxDescriptor(retry=Retry(999, backoff=0)), results=DONE)
+        consumer = queue.consumer(job_timeout=0.2)
         late = await consumer.areceive()
         again = await asyncio.to_thread(consumer.receive, WAIT_S)
         assert again is not None and "DELIVERY_DUPLICATED" in again.event.taints
@@ -120,9 +120,13 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
             await b.queue("jobs", JOBS, results=DONE, host=False).consumer().areceive()
         host = parts_of(hub).failover.queues.host_of("jobs")
         with pytest.raises(GrantDenied):
-            await host.ask(QUEUE_LEASE, LeaseQuery("jobs", "consumers", "thief", b"", 1, 0, b""), WAIT_S)
+            await host.ask(QUEUE_LEASE, LeaseQuery("jobs", "consumers", "thief", 1, []), WAIT_S)
         with pytest.raises(GrantDenied):
             await host.redrive(None, WAIT_S)
+        with pytest.raises(GrantDenied):
+            await host.cancel(["job"], WAIT_S)
+        with pytest.raises(GrantDenied):
+            await host.purge(WAIT_S, only_dead=False)
 
 
 async def meshfold_queue(*args: str, code: int = 0) -> str:

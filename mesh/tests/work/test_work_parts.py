@@ -22,7 +22,7 @@ from meshfold.core import (
     value,
 )
 from meshfold.core.errors import WiringError
-from meshfold.mesh.protocol.queues import LeaseQuery, Outcome, SettleQuery
+from meshfold.mesh.protocol.queues import LeaseQuery, Outcome, Settled, SettleQuery
 from meshfold.mesh.work.operators_task import Build, OperatorWiring, singleton_spec
 from meshfold.mesh.work.placement import place
 from meshfold.mesh.work.queues.queue_task import QueueTask, queue_spec
@@ -31,6 +31,7 @@ from meshfold.mesh.work.records import JournalRecord, JournalState
 from meshfold.mesh.work.shuffle import Key, partitioned_specs
 from meshfold.mesh.work.task import TaskSpec
 from meshfold.mesh.work.task_graph import TaskGraph, TaskHead
+from msgspec.structs import replace
 
 NUMBERS = route("hub", "in", "numbers", schema=Schema.int())
 MEANS = route("line", "out", "means", schema=Schema.float())
@@ -57,6 +58,7 @@ class Host:
         self.clock.advance(after_s)
         self.graph.advance()
         self.parts, outputs = self.graph.capture(b"", Token("work", 1))
+        self.graph.task.committed(outputs)
         origin = self.graph.origin
         for r, events in self.out.items():
             for one in (one for one in outputs if one.address == r.address):
@@ -177,17 +179,18 @@ def test_wiring_that_would_lose_events_is_refused() -> None:
         host.commit()
 
 
-@pytest.mark.parametrize("ordering", ["fifo", "priority_stable", "keyed_fifo", "weighted_fair"])
+@pytest.mark.parametrize("ordering", ["fifo", "priority_stable", "keyed_fifo", "weighted_fair", "unordered"])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: Any, seed: int) -> None:
-    rules = MailboxDescriptor(256, "mpmc_unique", ordering, lease=2.0, retry=Retry(2, backoff=0.25))
+    # Only with this ordering do both hold up the same jobs during a backoff.
+    backoff = 0.25 if ordering == "unordered" else 0.0
+    rules = MailboxDescriptor(256, "mpmc_unique", ordering, retry=Retry(2, backoff=backoff))
     chance = random.Random(seed)
     host = Host(queue_spec(QueueSettings.of("test", NUMBERS, rules, TOTALS, None, None)))
     alone = Graph(clock=host.clock)
     box = alone.mailbox("test", rules, schema=Schema.int())
     consumer = box.consumer()
     acked = list[int]()
-    after = 0
     for at in range(150):
         key = chance.choice("abc")
         qos = chance.randrange(3)
@@ -197,7 +200,7 @@ def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: A
     incarnation = host.graph.origin.incarnation
     while box.snapshot().depth:
         host.commit(0.125)
-        query = LeaseQuery(*who, b"", 1, after, incarnation)
+        query = LeaseQuery(*who, 1, [NUMBERS.schema.id], incarnation=incarnation)
         host.queue.join(query)
         expected = consumer.receive_nowait()
         leased = host.queue.lease(query)
@@ -208,20 +211,22 @@ def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: A
             continue
         (job,) = unpack_events(NUMBERS, leased.jobs)
         (lease,) = leased.leases
-        after = lease.ticket
+        ticket = lease.ticket
         attempt = lease.attempt
         assert (job.value, job.taints, attempt) == (expected.value, expected.event.taints, expected.attempt)
-        if (luck := chance.random()) < 0.1:
-            continue
+        luck = chance.random()
         if luck < 0.5:
             expected.nack()
         else:
             expected.ack()
             acked.append(job.value)
-        outcome = Outcome(after, "retry" if luck < 0.5 else "ack", job.payload)
-        assert host.queue.settle(SettleQuery(*who[:2], "other", incarnation, after, [outcome])) == [after]
+        outcome = Outcome(ticket, "retry" if luck < 0.5 else "ack", job.payload)
+        assert host.queue.settle(SettleQuery(*who[:2], "other", incarnation, ticket, [outcome])).expired == [
+            ticket
+        ]
         for _ in range(2):
-            assert host.queue.settle(SettleQuery(*who, incarnation, after, [outcome])) == []
+            settle = SettleQuery(*who, incarnation, ticket, [outcome], TOTALS.schema.id)
+            assert host.queue.settle(settle) == Settled([])
             host.commit()
             host.take_over()
     assert [one.value for one in host.out[TOTALS]] == acked
@@ -233,10 +238,13 @@ def test_a_silent_consumer_loses_its_jobs_and_a_huge_job_blocks_nothing() -> Non
     source = Graph()
     host.queue.take(ALARMS, [source.publish(ALARMS, text) for text in ("x" * 300_000, "small")])
     for attempt, member in enumerate(("dies", "next"), 1):
-        query = LeaseQuery("test", "consumers", member, b"", 5, 0, b"")
+        query = LeaseQuery("test", "consumers", member, 5, [ALARMS.schema.id])
         host.queue.join(query)
-        assert [lease.attempt for lease in host.queue.lease(query).leases] == [attempt]
+        leased = host.queue.lease(query)
+        assert [lease.attempt for lease in leased.leases] == [attempt]
+        host.queue.lease(replace(query, incarnation=leased.incarnation, running=[leased.leases[0].ticket]))
         host.commit(7.0)
+        host.commit(1.0)
     assert "lazy payload" in host.queue.snapshot("a").dead_letters[0].reason
     assert host.queue.redrive("request", None) == 0
 
@@ -247,17 +255,17 @@ def test_invented_consumers_neither_fill_the_state_nor_evict_the_answers_of_othe
 ) -> None:
     host = Host(queue_spec(QueueSettings.of("test", NUMBERS, None, None, None, None)))
     host.queue.take(NUMBERS, [Graph().publish(NUMBERS, 1)])
-    query = LeaseQuery("test", "consumers", "honest/one", b"", 1, 0, b"")
+    query = LeaseQuery("test", "consumers", "honest/one", 1, [NUMBERS.schema.id])
     host.queue.join(query)
     leased = host.queue.lease(query)
     ack = SettleQuery(
         "test", "consumers", query.member, leased.incarnation, 1, [Outcome(leased.leases[0].ticket, "ack")]
     )
-    assert host.queue.settle(ack) == []
+    assert host.queue.settle(ack) == Settled([])
     outcomes = [Outcome(2**62, "ack")] * tickets
     for at in range(names):
         host.queue.settle(SettleQuery("test", "consumers", f"liar/{at}", b"", 1, outcomes))
     host.commit()
     host.take_over()
     assert sum(map(len, host.parts.values())) < 2**20 and len(host.parts) < 2100
-    assert host.queue.settle(ack) == []
+    assert host.queue.settle(ack) == Settled([])

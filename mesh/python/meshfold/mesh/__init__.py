@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from meshfold.mesh.rpc.election import Election
     from meshfold.mesh.work.join import MeshJoinPlan
     from meshfold.mesh.work.queues.consumer import QueueConsumer
+    from meshfold.mesh.work.queues.delay import not_before
     from meshfold.mesh.work.queues.job import Job
     from meshfold.mesh.work.queues.settlements import Settlement
     from meshfold.mesh.work.queues.work_queue import WorkQueue
@@ -60,6 +61,7 @@ __all__ = (
     "Work",
     "WorkQueue",
     "WriteAnswer",
+    "not_before",
     "run_app",
 )
 
@@ -85,6 +87,7 @@ _HOMES = {
     "TaskStatus": "meshfold.mesh.work.work",
     "Work": "meshfold.mesh.work.work",
     "WorkQueue": "meshfold.mesh.work.queues.work_queue",
+    "not_before": "meshfold.mesh.work.queues.delay",
     "WriteAnswer": "meshfold.mesh.node",
     "run_app": "meshfold.mesh.node.apps.runner",
 }

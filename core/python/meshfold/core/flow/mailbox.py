@@ -85,9 +85,11 @@ class MailboxDescriptor:
         `reject` raises QueueFull before the event gets a number. The other rules drop an entry and count it. Entries past
         their `ttl` are removed first
     :param ttl: how long an entry may wait for delivery. None: without limit
-    :param lease: how long a consumer may take to acknowledge an entry before it is delivered again
+    :param lease: how long a consumer may take to acknowledge an entry before it is delivered again. In a work queue it limits
+        only jobs on which nobody works
     :param retry: how often an entry is delivered to a group again before it goes to the poison route, and the pauses before that.
-        During a pause it keeps its place in the order
+        During a pause, later entries wait with it. With `unordered`, and in a work queue, only those of its key do. None: five
+        attempts without a pause; in a work queue, 21 attempts in a quarter of an hour
     :param block_timeout: how long a producer waits before QueueFull. None: without limit
     :param weights: the number of turns of each partition key in `weighted_fair`
     :param spill: a directory for entries that exceed the capacity, so that the mailbox is never full. After a restart,
@@ -103,7 +105,7 @@ class MailboxDescriptor:
     max_bytes: int | None = None
     ttl: float | None = None
     lease: float = 30.0
-    retry: Retry = _AT_ONCE
+    retry: Retry | None = None
     block_timeout: float | None = None
     weights: Mapping[str, int] = field(default_factory=dict[str, int])
     spill: PathLike[str] | str | None = None
@@ -113,7 +115,8 @@ class MailboxDescriptor:
         check_choice("ordering_policy", self.ordering_policy, get_args(OrderingPolicy))
         check_capacity(self.capacity, "mailbox")
         overflow_rule(self.overflow_policy)
-        plain_retry(self.retry)
+        if self.retry is not None:
+            plain_retry(self.retry)
         if self.spill is not None and self.overflow_policy != Overflow.BLOCK:
             raise WiringError(
                 f"a mailbox with spill is never full, so the overflow policy {self.overflow_policy} has no effect",
@@ -121,8 +124,12 @@ class MailboxDescriptor:
                 item="spill",
             )
 
-    def policy(self) -> str:
-        """Return the settings as JSON for the engine."""
+    def policy(self, *, pauses_by_key: bool = False) -> str:
+        """Return the settings as JSON for the engine.
+
+        :param pauses_by_key: whether an entry in its pause holds up only its own key, whatever the ordering is
+        """
+        retry = self.retry or _AT_ONCE
         # `latest_only` is a mailbox with one entry that newer events replace.
         latest = self.ordering_policy == "latest_only"
         return json.dumps(
@@ -135,10 +142,11 @@ class MailboxDescriptor:
                 "spills": self.spill is not None,
                 "ttl_ns": int((self.ttl or 0) * 1e9),
                 "lease_ns": int(self.lease * 1e9),
-                "attempts_max": self.retry.times + 1,
-                "backoff_ns": int(self.retry.backoff * 1e9),
-                "backoff_factor": self.retry.factor,
-                "backoff_max_ns": int(self.retry.backoff_max * 1e9),
+                "attempts_max": retry.times + 1,
+                "backoff_ns": int(retry.backoff * 1e9),
+                "backoff_factor": retry.factor,
+                "backoff_max_ns": int(retry.backoff_max * 1e9),
+                "pauses_by_key": pauses_by_key or self.ordering_policy == "unordered",
                 "block_ns": int((self.block_timeout or 0) * 1e9),
                 "weights": dict(self.weights),
             }

@@ -119,7 +119,7 @@ class Administration:
         return await self._voter_client.ask_once(DURABLE_STORE, NOTHING)
 
     def queue(self, name: str) -> HostClient:
-        """Return what shows a queue and redrives its dead letters, without declaring it."""
+        """Return what shows a queue, and redrives, cancels and purges its jobs, without declaring it."""
         return self._queue_host(name)
 
     async def list_voters(self) -> VoterListing:

@@ -66,6 +66,7 @@ def findings(
         problems += _of_connection(report)
         problems += _of_machine(report)
         problems += _of_losses(report)
+        problems += _of_queues(report)
         if report.link is not None:
             problems += _of_link(name, report.link)
     if voters is not None:
@@ -138,6 +139,14 @@ def _of_link(name: str, link: LinkReport) -> Iterator[Problem]:
         if lane.refused:
             text = f"{name}: link to {link.site}: {lane.route}: {lane.refused}"
             yield Problem(ProblemKind.LINK, name, lane.route, text, "see `meshfold link ls`")
+
+
+def _of_queues(report: Report) -> Iterator[Problem]:
+    for row in report.work:
+        if count := row.gauges.get("dead_letters"):
+            text = f"{report.name}: the queue {row.work} has dead letters: {count}"
+            fix = f"see `meshfold queue show {row.work}`, then use `queue redrive`, or `queue purge --dead`"
+            yield Problem(ProblemKind.DEAD_JOBS, report.name, row.work, text, fix)
 
 
 def _of_losses(report: Report) -> Iterator[Problem]:

@@ -41,6 +41,7 @@ class ProblemKind(StrEnum):
     LOAD = "load"
     FAILURES = "failures"
     TASKS = "tasks"
+    DEAD_JOBS = "dead_jobs"
     SPANS = "spans"
     UNEXPLAINED = "unexplained"
     LINK = "link"

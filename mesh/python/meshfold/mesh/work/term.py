@@ -89,6 +89,12 @@ class Term:
         """The task, with its state."""
         return self._graph.task
 
+    @property
+    def caught_up(self) -> bool:
+        """Whether the task has read all that the broker is known to have."""
+        follower = self._inputs.follower
+        return follower.caught_up and not follower.entries.has_more
+
     async def run(self, again: list[OutputBatch]) -> None:
         """Run until the broker has lost data, so that the journal has to be claimed again.
 

@@ -1,4 +1,4 @@
-"""`meshfold queue`: list and show work queues, and deliver their dead letters again."""
+"""`meshfold queue`: list and show work queues, deliver their dead letters again, and remove jobs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import msgspec
 import typer
 from meshfold.core.concurrency.tasks import all_of
-from meshfold.core.errors import MeshfoldError
+from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.protocol.elections import WORK_LIST, WithTask
 from meshfold.ops.cli.options import Invocation, on_mesh
@@ -64,8 +64,9 @@ def _listing_lines(listing: _Listing) -> list[str]:
 
 
 def _queue_lines(queue: QueueSnapshot) -> list[str]:
+    jobs = f"{_depth(queue)} jobs of {queue.route}, {queue.delayed} delayed"
     lines = [
-        f"{queue.name} runs on {queue.node}: {_depth(queue)} jobs of {queue.route}, the oldest for {queue.oldest_age:.1f} s",
+        f"{queue.name} runs on {queue.node}: {jobs}, the oldest for {queue.oldest_age:.1f} s",
         ", ".join(f"{count} {what}" for what, count in queue.counters.items()) or "no jobs so far",
     ]
     for group in queue.groups:
@@ -117,3 +118,38 @@ def redrive(
     count = call.run(lambda node: node.admin.queue(name).redrive(job or None, ASK_S))
     call.emit({"queue": name, "redriven": count}, lambda _: [f"jobs back in {name}: {count}"])
     raise typer.Exit(ExitCode.DOES_NOT_HOLD if count < len(set(job or ())) else ExitCode.HOLDS)
+
+
+@app.command()
+@on_mesh
+def cancel(
+    call: Invocation, name: Name, job: Annotated[list[str], typer.Option("--job", help="the id of a job")]
+) -> None:
+    """Remove jobs that wait, run or are dead letters. One that still waits in the route is removed when the queue reads it.
+
+    Example: meshfold queue cancel thumbnails --job ID
+    """
+    count = call.run(lambda node: node.admin.queue(name).cancel(job, ASK_S))
+    lines = [f"jobs removed from {name}: {count}"]
+    if others := len(set(job)) - count:
+        lines.append(f"not found: {others}. They are done, or will be removed when the queue reads them")
+    call.emit({"queue": name, "cancelled": count}, lambda _: lines)
+
+
+@app.command()
+@on_mesh
+def purge(
+    call: Invocation,
+    name: Name,
+    dead: Annotated[bool, typer.Option("--dead", help="remove only the dead letters")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="confirm that the jobs are lost")] = False,
+) -> None:
+    """Remove all jobs of a queue, with its dead letters and the jobs that wait in its route.
+
+    Example: meshfold queue purge thumbnails --yes
+    """
+    if not yes:
+        what = "dead letter" if dead else "job"
+        raise ConfigError(f"this removes every {what} of {name}", fix="confirm it with --yes", item="--yes")
+    count = call.run(lambda node: node.admin.queue(name).purge(ASK_S, only_dead=dead))
+    call.emit({"queue": name, "purged": count}, lambda _: [f"jobs removed from {name}: {count}"])

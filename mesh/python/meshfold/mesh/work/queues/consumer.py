@@ -5,21 +5,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-import time
-from collections import deque
 from collections.abc import Generator, Iterator
 from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
 
-from meshfold._native import unpack_events
 from meshfold.core.concurrency.iteration import Wake
 from meshfold.core.concurrency.scope import Scope, error_text
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError, TransportClosed, WiringError
 from meshfold.mesh.base.reply import Reply
-from meshfold.mesh.protocol.queues import JOBS_MAX, QUEUE_LEASE, QUEUE_LEAVE, LeaseQuery, MemberQuery
+from meshfold.mesh.protocol.queues import (
+    JOBS_MAX,
+    QUEUE_LEASE,
+    QUEUE_LEAVE,
+    LeaseQuery,
+    LeaveQuery,
+    MemberQuery,
+)
+from meshfold.mesh.work.queues.conversion import readable
 from meshfold.mesh.work.queues.host_client import HostClient
 from meshfold.mesh.work.queues.job import Job
+from meshfold.mesh.work.queues.leases import Leases
 from meshfold.mesh.work.queues.settings import QueueSettings
 from meshfold.mesh.work.queues.settlements import Settlements, refuse_in_loop
 
@@ -37,7 +43,8 @@ class QueueConsumer(Generic[T]):
     """A member of a consumer group. Made by `WorkQueue.consumer`. Several threads and tasks may share it.
 
     `for` and `async for` wait for jobs until the consumer is closed. Close it with `with` or `async with`. While no node runs the
-    queue, the consumer waits.
+    queue, the consumer waits. It also waits, as a problem in `meshfold status`, while that node has schemas that do not fit
+    this one's.
     """
 
     def __init__(
@@ -46,6 +53,7 @@ class QueueConsumer(Generic[T]):
         settings: QueueSettings,
         who: MemberQuery,
         prefetch: int,
+        job_timeout_s: float | None,
         scope: Scope,
     ) -> None:
         self._host = host
@@ -57,12 +65,13 @@ class QueueConsumer(Generic[T]):
         self.member = who.member
         #: whether `close` was called
         self.closed = False
-        self._settlements = Settlements(host, who, scope.loop)
+        self._settlements = Settlements(host, who, settings.results_schema, scope.loop)
         self._changed = threading.Condition()
         self._arrived = Wake()
         self._demand = asyncio.Event()
-        self._jobs: deque[Job[T]] = deque()
-        self._waiting = self._skipped = 0
+        self._leases = Leases[T](settings, self._settlements, job_timeout_s, self._notify)
+        #: calls that wait for a job
+        self._waiting = 0
         self._error: BaseException | None = None
         #: until when closing waits for the queue, by the clock of the event loop
         self._close_by_s = 0.0
@@ -73,10 +82,10 @@ class QueueConsumer(Generic[T]):
 
     @property
     def counters(self) -> dict[str, int]:
-        """Outcomes that were `committed`, and leases that `expired` first."""
+        """Outcomes that were `committed`, and those that came after their lease had `expired`."""
         return {
             "committed": self._settlements.committed,
-            "expired": self._settlements.expired + self._skipped,
+            "expired": self._settlements.expired,
         }
 
     def receive(self, timeout: float | None = None) -> Job[T] | None:
@@ -84,7 +93,7 @@ class QueueConsumer(Generic[T]):
 
         :raises WiringError: if the consumer is closed, the queue does not admit it, or in the node's event loop
         :raises GrantDenied: if this node may no longer consume the jobs
-        :raises SchemaMismatch: if the host has declared the queue with other schemas
+        :raises SchemaMismatch: if this node has declared results, and the host has not
         """
         if (job := self._take()) is not None:
             return job
@@ -107,14 +116,11 @@ class QueueConsumer(Generic[T]):
         with self._changed:
             if self._error is not None:
                 raise self._error
-            while self._jobs:
-                job = self._jobs.popleft()
-                if len(self._jobs) == self._prefetch // 2:
-                    self._loop.call_soon_threadsafe(self._demand.set)
-                if job.deadline > time.monotonic_ns():
-                    return job
-                self._skipped += 1
-            return None
+            before = self._leases.waiting
+            job = self._leases.take()
+            if before > self._prefetch // 2 >= self._leases.waiting:
+                self._loop.call_soon_threadsafe(self._demand.set)
+            return job
 
     @contextlib.contextmanager
     def _wanting(self) -> Generator[None]:
@@ -129,7 +135,7 @@ class QueueConsumer(Generic[T]):
 
     def _wanted(self) -> int:
         with self._changed:
-            spare = len(self._jobs) - self._waiting
+            spare = self._leases.waiting - self._waiting
         return 0 if spare > self._prefetch // 2 or self.closed else min(JOBS_MAX, self._prefetch - spare)
 
     async def _run(self) -> None:
@@ -146,42 +152,44 @@ class QueueConsumer(Generic[T]):
 
     async def _lease_all(self) -> None:
         who = self._who
-        settings = self._settings
-        after = 0
-        incarnation = b""
         while True:
-            query = LeaseQuery(
-                who.queue, who.group, who.member, settings.schemas, self._wanted(), after, incarnation
-            )
-            leased = await self._host.ask(QUEUE_LEASE, query)
-            if leased.leases:
-                after = leased.leases[-1].ticket
-                incarnation = leased.incarnation
-                now_ns = time.monotonic_ns()
-                rows = zip(unpack_events(settings.jobs, leased.jobs), leased.leases, strict=False)
-                self._notify(
-                    *(
-                        Job(
-                            self._settlements,
-                            settings.results,
-                            incarnation,
-                            event,
-                            lease.ticket,
-                            lease.attempt,
-                            now_ns + lease.left_ms * 1_000_000,
-                        )
-                        for event, lease in rows
-                    )
+            leased = await self._host.ask(QUEUE_LEASE, self._lease_query())
+            if leased.mismatch:
+                text = (
+                    f"a consumer waits for another version of {who.queue}, or of this node: {leased.mismatch}"
                 )
+                self._scope.report("schema", text)
+            else:
+                self._scope.clear("schema")
+            with self._changed:
+                self._leases.give_back_overdue()
+                self._leases.update(leased)
+            self._notify()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ALIVE_S):
                     while not self._wanted():
                         await self._demand.wait()
                         self._demand.clear()
 
-    def _notify(self, *jobs: Job[T], error: BaseException | None = None) -> None:
+    def _lease_query(self) -> LeaseQuery:
+        who = self._who
+        settings = self._settings
         with self._changed:
-            self._jobs.extend(jobs)
+            waiting, running = self._leases.tickets()
+        return LeaseQuery(
+            who.queue,
+            who.group,
+            who.member,
+            self._wanted(),
+            readable(settings.jobs),
+            settings.results_schema,
+            self._leases.incarnation,
+            waiting,
+            running,
+        )
+
+    def _notify(self, *, error: BaseException | None = None) -> None:
+        with self._changed:
             self._error = self._error or error
             self._changed.notify_all()
         self._arrived()
@@ -196,15 +204,17 @@ class QueueConsumer(Generic[T]):
 
     async def _leave(self) -> None:
         self._settlements.end(TransportClosed("the consumer was closed", address="", because="closed"))
+        who = self._who
+        with self._changed:
+            _, running = self._leases.tickets()
         # Without an answer, the queue notices by itself that the consumer is gone.
         with contextlib.suppress(TimeoutError, MeshfoldError):
             async with asyncio.timeout_at(self._close_by_s):
-                await self._host.ask(QUEUE_LEAVE, self._who)
+                await self._host.ask(QUEUE_LEAVE, LeaveQuery(who.queue, who.group, who.member, running))
 
     def __iter__(self) -> Iterator[Job[T]]:
         try:
-            while (job := self.receive()) is not None:
-                yield job
+            yield from iter(self.receive, None)
         except WiringError:
             if not self.closed:
                 raise

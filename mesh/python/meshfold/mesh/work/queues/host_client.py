@@ -14,7 +14,19 @@ from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
-from meshfold.mesh.protocol.queues import QUEUE_REDRIVE, QUEUE_SHOW, TASK, QueueSnapshot, Redrive, ShowQueue
+from meshfold.mesh.protocol.queues import (
+    JOBS_MAX,
+    QUEUE_CANCEL,
+    QUEUE_PURGE,
+    QUEUE_REDRIVE,
+    QUEUE_SHOW,
+    TASK,
+    Cancel,
+    PurgeQueue,
+    QueueSnapshot,
+    Redrive,
+    ShowQueue,
+)
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import Identity
@@ -112,3 +124,33 @@ class HostClient:
         """Deliver dead letters again; see `WorkQueue.redrive`."""
         query = Redrive(self._name, secrets.token_hex(8), None if jobs is None else list(jobs))
         return (await self.ask(QUEUE_REDRIVE, query, timeout_s)).redriven
+
+    async def cancel(self, jobs: Iterable[str], timeout_s: float) -> int:
+        """Remove jobs; see `WorkQueue.cancel`."""
+        ids = [jobs] if isinstance(jobs, str) else list(jobs)
+        count = 0
+        for first in range(0, len(ids), JOBS_MAX):
+            query = Cancel(self._name, secrets.token_hex(8), ids[first : first + JOBS_MAX])
+            count += (await self.ask(QUEUE_CANCEL, query, timeout_s)).cancelled
+        return count
+
+    async def purge(self, timeout_s: float, *, only_dead: bool) -> int:
+        """Empty the queue; see `WorkQueue.purge`."""
+        query = PurgeQueue(self._name, only_dead)
+        loop = asyncio.get_running_loop()
+        first = await self.ask(QUEUE_PURGE, query, timeout_s)
+        last = first
+        progress_s = loop.time()
+        while not last.finished:
+            answer = await self.ask(QUEUE_PURGE, query, timeout_s)
+            if answer.after > last.after:
+                progress_s = loop.time()
+            elif not answer.finished and loop.time() - progress_s > timeout_s:
+                raise TransportTimeout(
+                    f"{self._name} has removed {answer.after - first.before} jobs, but cannot read the rest of its route",
+                    fix="see `meshfold status`, and purge it again",
+                    subject=self._name,
+                    timeout_s=timeout_s,
+                )
+            last = answer
+        return last.after - first.before

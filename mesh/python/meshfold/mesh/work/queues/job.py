@@ -3,48 +3,91 @@
 from __future__ import annotations
 
 import contextlib
+import threading
+from datetime import timedelta
 from types import TracebackType
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Literal, Self, TypeVar
 
 from meshfold.core import Event, Route
 from meshfold.core.errors import MeshfoldError, TooLarge, WiringError
 from meshfold.mesh.protocol.queues import JOB_BYTES_MAX, REASON_CHARS_MAX, Outcome
+from meshfold.mesh.work.queues.delay import checked_seconds
 from meshfold.mesh.work.queues.settlements import Settlement, Settlements
 
-__all__ = ("Job",)
+__all__ = ("Job", "Lease")
 
 T = TypeVar("T")
 _NO_RESULT: Final = ...
+
+
+class Lease:
+    """What a consumer knows of one delivery. It outlives the `Job` that the program holds. Only its first outcome is sent."""
+
+    __slots__ = ("_lock", "_settlements", "attempt", "event", "incarnation", "lost", "settlement", "ticket")
+
+    def __init__(
+        self, settlements: Settlements, incarnation: bytes, ticket: int, attempt: int, event: Event[Any]
+    ) -> None:
+        self._settlements = settlements
+        self._lock = threading.RLock()
+        self.incarnation = incarnation
+        self.ticket = ticket
+        self.attempt = attempt
+        self.event = event
+        self.settlement: Settlement | None = None
+        #: whether it has ended without an outcome of the program
+        self.lost = False
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the host has nothing more to hear about it."""
+        return self.lost if self.settlement is None else self.settlement.answered
+
+    def settle(self, outcome: Outcome) -> Settlement:
+        """Send an outcome, unless there is one already."""
+        with self._lock:
+            if self.lost:
+                return self._settlements.too_late(self.ticket, self.event)
+            if self.settlement is None:
+                self.settlement = self._settlements.add(self.incarnation, outcome, self.event)
+            return self.settlement
+
+    def fail(self, how: Literal["retry", "poison"], reason: str, delay_s: float | None = None) -> Settlement:
+        """Send a failure, unless there is an outcome already."""
+        text = reason[:REASON_CHARS_MAX].encode(errors="replace").decode()
+        return self.settle(Outcome(self.ticket, how, None, text, delay_s))
+
+    def revoke(self, reason: str) -> None:
+        """Take the job from the program as a failed attempt, unless it has an outcome."""
+        with self._lock:
+            if self.settlement is None:
+                self.fail("retry", reason)
+                self.lost = True
 
 
 class Job(Generic[T]):
     """A job that is leased to one consumer, like a `Delivery` of a mailbox.
 
     Use it as a context manager: the end of the block acknowledges the job, an exception returns it for another attempt. Only
-    the first outcome of a job counts.
+    the first outcome of a job counts. The lease lasts as long as the program holds this object, and its node is alive.
     """
 
-    def __init__(
-        self,
-        settlements: Settlements,
-        results: Route[Any] | None,
-        incarnation: bytes,
-        event: Event[T],
-        ticket: int,
-        attempt: int,
-        deadline: int,
-    ) -> None:
-        self._settlements = settlements
+    def __init__(self, lease: Lease, results: Route[Any] | None) -> None:
+        self._lease = lease
         self._results = results
-        self._incarnation = incarnation
-        self._settlement: Settlement | None = None
-        self.event = event
+        self.event: Event[T] = lease.event
         #: identifies this delivery
-        self.ticket = ticket
+        self.ticket = lease.ticket
         #: number of this attempt, from 1
-        self.attempt = attempt
-        #: about when the lease expires, in ns of `time.monotonic_ns`
-        self.deadline = deadline
+        self.attempt = lease.attempt
+
+    @property
+    def lost(self) -> bool:
+        """Whether no outcome can count any more: the job was cancelled, has timed out, or this node was taken for dead.
+
+        Long jobs can look at it, and stop early. It changes within two seconds, if the queue can be reached.
+        """
+        return self._lease.lost
 
     @property
     def id(self) -> str:
@@ -65,19 +108,32 @@ class Job(Generic[T]):
         :raises WiringError: if the queue has no route for results
         :raises TransportClosed: if the consumer is closed
         """
-        return self._settle(
+        return self._lease.settle(
             Outcome(self.ticket, "ack", None if result is _NO_RESULT else self._encode(result))
         )
 
-    def nack(self, *, retryable: bool = True, reason: str = "") -> Settlement:
-        """Return the job for another attempt, after the backoff and before later jobs. Returns at once.
+    def nack(
+        self, *, retryable: bool = True, reason: str = "", delay: float | timedelta | None = None
+    ) -> Settlement:
+        """Return the job for another attempt, after the backoff. Later jobs of its key wait with it. Returns at once.
 
         :param retryable: False makes it a dead letter at once
         :param reason: the reason that the dead letter shows; the first 500 characters count
+        :param delay: seconds to wait in place of the backoff
+        :raises WiringError: if the delay is negative, or longer than 366 days
         :raises TransportClosed: if the consumer is closed
         """
-        text = reason[:REASON_CHARS_MAX].encode(errors="replace").decode()
-        return self._settle(Outcome(self.ticket, "retry" if retryable else "poison", None, text))
+        delay_s = None if delay is None else checked_seconds(delay)
+        return self._lease.fail("retry" if retryable else "poison", reason, delay_s)
+
+    def postpone(self, delay: float | timedelta) -> Settlement:
+        """Return the job for later, without using up an attempt. Later jobs of its key wait with it. Returns at once.
+
+        :param delay: seconds
+        :raises WiringError: if the delay is negative, or longer than 366 days
+        :raises TransportClosed: if the consumer is closed
+        """
+        return self._lease.settle(Outcome(self.ticket, "release", delay_s=checked_seconds(delay)))
 
     def _encode(self, result: object) -> bytes:
         if self._results is None:
@@ -92,11 +148,6 @@ class Job(Generic[T]):
                 limit_bytes=JOB_BYTES_MAX,
             )
         return data
-
-    def _settle(self, outcome: Outcome) -> Settlement:
-        if self._settlement is None:
-            self._settlement = self._settlements.add(self._incarnation, outcome, self.event)
-        return self._settlement
 
     def __enter__(self) -> Self:
         return self

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
-
-import msgspec
 
 from meshfold._native import (
     derive_all,
@@ -17,40 +14,48 @@ from meshfold._native import (
     push_events,
     redact,
     unpack_events,
+    wall_ns,
     with_payload,
 )
 from meshfold.core import Event, Route
-from meshfold.core.errors import WiringError, WouldBlock
+from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError, WouldBlock
 from meshfold.core.flow.mailbox import GroupSnapshot
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.protocol.queues import (
     JOB_BYTES_MAX,
+    REASON_CHARS_MAX,
     TASK,
     DeadJob,
     JobLease,
     Leased,
     LeaseQuery,
+    LeaveQuery,
     MemberQuery,
+    Outcome,
     QueueSnapshot,
+    Settled,
     SettleQuery,
 )
 from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
+from meshfold.mesh.work.queues.answers import QueueAnswers
+from meshfold.mesh.work.queues.cancellations import Cancellations
+from meshfold.mesh.work.queues.conversion import converted, readable
 from meshfold.mesh.work.queues.dead_letters import DeadLetters
-from meshfold.mesh.work.queues.settings import QueueSettings
+from meshfold.mesh.work.queues.members import QueueMembers
+from meshfold.mesh.work.queues.settings import DELAYED_MAX, QueueSettings
+from meshfold.mesh.work.records import OutputBatch
 from meshfold.mesh.work.task import Task, TaskContext, TaskSpec
 
 __all__ = ("QueueTask", "queue_spec")
 
-#: A consumer that has not asked for so long has left, and its jobs are delivered again.
-SILENT_NS: Final = 6_000_000_000
-#: Bytes of the answers that are remembered for repeated queries, and what the name of each counts.
-ANSWERS_BYTES_MAX: Final = 1024 * 1024
-NAME_BYTES: Final = 512
 #: Bytes of results after which further ones wait for the next commit.
 RESULT_BYTES: Final = 2 * 1024 * 1024
 DEAD_SHOWN_MAX: Final = 100
+#: A purge whose asker is gone ends after so long.
+PURGE_NS: Final = 3_000_000_000
+#: When to look again at a job that has outlived its time to live while it is leased.
+RECHECK_NS: Final = 6_000_000_000
 _BLOCK: Final = "block "
-_ANSWER: Final = "answer "
 
 
 def queue_spec(settings: QueueSettings) -> TaskSpec:
@@ -81,26 +86,78 @@ class QueueTask(Task):
         self._batch = b""
         self._entering: list[Event[Any]] = []
         self._blocks: dict[tuple[int, int], bytes] = {}
-        self._answers = {name: data for name, data in context.saved.items() if name.startswith(_ANSWER)}
+        self._answers = QueueAnswers(context.saved)
+        self._cancellations = Cancellations(context.saved)
         self._changes = self._expired = self._result_bytes = 0
+        #: jobs that are read before this time are removed
+        self._purge_until = 0
         #: set, and replaced, when a consumer may find a job
         self.changed = asyncio.Event()
         if context.saved:
             self._restore(context.saved)
         for group in settings.groups:
             self._table.keep_group(group)
-        #: when each (group, member) asked last
-        self._heard = {(row[0], member): self._now for row in self._table.groups() for member in row[1]}
+        self._members = QueueMembers(self._table, context.saved, self._now)
+        if context.saved and context.saved["schema"] != settings.jobs.schema.id:
+            self._convert(context.saved["schema"])
 
     @property
     def _now(self) -> int:
         return now_ns(self._graph)
 
+    @property
+    def _stood_still(self) -> int:
+        """How far the time of the task is behind the wall clock, in ns. It stands still while no node runs the queue."""
+        return wall_ns(self._graph) - self._now
+
+    @property
+    def _room(self) -> int:
+        """How many more jobs the mailbox takes."""
+        table = self._table
+        return self.settings.descriptor.capacity + min(table.set_aside, DELAYED_MAX) - table.depth
+
     def _restore(self, saved: Mapping[str, bytes]) -> None:
         self._table.load(saved["progress"], [data for name, data in saved.items() if name.startswith(_BLOCK)])
+        self._table.shorten_pauses(max(0, self._stood_still - int(saved["stood still"])))
         self._batch = saved["batch"]
         jobs = unpack_events(self.settings.jobs, self._batch)
         self._entering = jobs[len(jobs) - int(saved["entering"]) :]
+
+    def _convert(self, schema_id: bytes) -> None:
+        """Bring the saved jobs to the schema of this node. One that cannot be converted becomes a dead letter.
+
+        :raises SchemaMismatch: if there are jobs, and this node does not accept their schema
+        """
+        route = self.settings.jobs
+        table = self._table
+        if (table.depth or self._entering) and schema_id not in readable(route):
+            raise SchemaMismatch(
+                f"{self.settings.name} holds jobs of another schema than {route.schema.name} v{route.schema.version}",
+                fix="accept that schema with `accepts`, or let the version that wrote them finish or purge them",
+                route=route.text,
+                expected=route.schema.name,
+                found=schema_id.hex(),
+            )
+        for arrival, job in table.jobs():
+            try:
+                if (payload := converted(job, schema_id, route).payload) is not None:
+                    table.replace_payload(arrival, payload)
+            except DecodeError as error:
+                for group in table.remove(arrival):
+                    self._bury(job, group, error.what, schema_id)
+        self._members.forget_ended()
+        entering: list[Event[Any]] = []
+        for job in self._entering:
+            try:
+                entering.append(converted(job, schema_id, route))
+            except DecodeError as error:
+                for group, *_ in table.groups():
+                    self._bury(job, group, error.what, schema_id)
+        self._set_entering(entering)
+
+    def _set_entering(self, jobs: list[Event[Any]]) -> None:
+        self._entering = jobs
+        self._batch = pack_events(jobs)
 
     def save(self) -> dict[str, bytes]:
         """Return the state."""
@@ -113,12 +170,20 @@ class QueueTask(Task):
             self._blocks = {key: table.save_block(key[0]) for key in self._blocks}
         return {
             "progress": table.save_progress(),
+            "schema": self.settings.jobs.schema.id,
+            "stood still": b"%d" % self._stood_still,
             "batch": self._batch if self._entering else b"",
             "entering": b"%d" % len(self._entering),
             **{f"{_BLOCK}{number}": data for (number, _), data in self._blocks.items()},
             **self._dead.parts,
-            **self._answers,
+            **self._answers.parts,
+            **self._cancellations.parts,
+            **self._members.save(self._now),
         }
+
+    def committed(self, outputs: list[OutputBatch]) -> None:
+        """Note that the broker answers."""
+        self._members.committed(self._now)
 
     def has_room(self) -> bool:
         """Whether all jobs that were read are in the mailbox."""
@@ -130,36 +195,38 @@ class QueueTask(Task):
         # This records the spans of their arrival, which are the parents of the results' spans.
         push_events(self._graph, route, events)
         limit = min(JOB_BYTES_MAX, self.settings.jobs_bytes)
-        self._entering = events
-        self._batch = pack_events(events)
+        if self._now < self._purge_until:
+            self._counters["purged"] += len(events)
+            return
+        wanted = self._cancellations.without_cancelled(events)
+        if len(wanted) < len(events):
+            self._counters["cancelled"] += len(events) - len(wanted)
+        self._set_entering(wanted)
         if len(self._batch) > limit:
-            self._entering = []
-            for job in events:
+            fitting: list[Event[Any]] = []
+            for job in wanted:
                 if len(pack_event(job)) <= limit:
-                    self._entering.append(job)
+                    fitting.append(job)
                 else:
                     self._bury(redact(job), "", f"the job has more than {limit} bytes; use a lazy payload")
-            self._batch = pack_events(self._entering)
+            self._set_entering(fitting)
         self.advance()
 
     def advance(self) -> int | None:
-        """End expired leases, remove silent consumers, and fill the mailbox."""
+        """End pauses, remove silent consumers, and fill the mailbox."""
         now = self._now
         table = self._table
-        for key in [key for key, heard in self._heard.items() if now - heard >= SILENT_NS]:
-            del self._heard[key]
-            table.leave(*key, now)
+        self._members.remove_silent(now)
         table.tick(now)
         self._bury_poisoned()
-        if self._entering and (room := self.settings.descriptor.capacity - table.depth) > 0:
-            del self._entering[: table.offer(self._entering[:room], now)]
+        if self._entering and (room := self._room) > 0:
+            del self._entering[: table.offer(self._entering[:room], now, wall_ns(self._graph))]
         if table.changes != self._changes:
             self._changes = table.changes
             self.changed.set()
             self.changed = asyncio.Event()
         due = table.tick(now)
-        # A job can outlive its time to live while it is leased. Consumers ask often enough to notice its end.
-        return due if due is None or due > now else now + SILENT_NS
+        return due if due is None or due > now else now + RECHECK_NS
 
     def _bury_poisoned(self) -> None:
         for job, group, reason in self._table.take_poisoned():
@@ -168,11 +235,14 @@ class QueueTask(Task):
             self._counters["expired"] += expired - self._expired
             self._expired = expired
 
-    def _bury(self, job: Event[Any], group: str, reason: str) -> None:
-        if dropped := self._dead.add(job, group, reason):
+    def _bury(self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None) -> None:
+        """Make a dead letter. If the job has another schema than the poison route, the copy there has no payload."""
+        settings = self.settings
+        if dropped := self._dead.add(job, other_schema or settings.jobs.schema.id, group, reason):
             self._counters["dead_dropped"] += dropped
-        if self.settings.poison is not None:
-            derive_all(self._graph, self.settings.poison, [job], f"{self.settings.name} poison: {reason}", ())
+        if settings.poison is not None:
+            copy = job if other_schema is None else redact(job)
+            derive_all(self._graph, settings.poison, [copy], f"{settings.name} poison: {reason}", ())
 
     def join(self, query: MemberQuery) -> bool:
         """Note that a consumer is alive. Return whether it is new.
@@ -180,112 +250,209 @@ class QueueTask(Task):
         :raises WiringError: if the queue has no such group, or allows no further consumer
         """
         settings = self.settings
-        key = (query.group, query.member)
-        if new := key not in self._heard:
-            if not settings.replicated and all(row[0] != query.group for row in self._table.groups()):
-                raise WiringError(
-                    f"{settings.name} has no group {query.group}", fix="name it in `groups`", item="group"
-                )
-            self._table.join(*key)
-        self._heard[key] = self._now
+        consumer = (query.group, query.member)
+        new = consumer not in self._members
+        if new and not settings.replicated and all(row[0] != query.group for row in self._table.groups()):
+            raise WiringError(
+                f"{settings.name} has no group {query.group}", fix="name it in `groups`", item="group"
+            )
+        self._members.hear(consumer, self._now)
         return new
 
-    def leave(self, query: MemberQuery) -> None:
+    def leave(self, query: LeaveQuery) -> None:
         """Remove a consumer, and return its jobs. Idempotent."""
-        self._heard.pop((query.group, query.member), None)
-        self._answers.pop(_ANSWER + query.member, None)
-        self._table.leave(query.group, query.member, self._now)
+        self._answers.forget(query.member)
+        self._members.leave((query.group, query.member), set(query.running), self._now)
 
     def lease(self, query: LeaseQuery) -> Leased:
         """Lease jobs to a consumer. Jobs whose answer it did not get come first."""
-        key = (query.group, query.member)
+        consumer = (query.group, query.member)
+        table = self._table
         now = self._now
         incarnation = self._graph.incarnation
-        after = query.after if query.incarnation == incarnation else 0
-        held = [row for row in self._table.held(*key) if row[0] > after]
-        if not held and key in self._heard and self._table.lease(*key, query.count, JOB_BYTES_MAX, now):
-            held = [row for row in self._table.held(*key) if row[0] > after]
-        while len(jobs := pack_events([row[3] for row in held])) > VALUE_BYTES_MAX:
-            del held[len(held) // 2 :]
-        leases = [JobLease(ticket, attempt, (end - now) // 1_000_000) for ticket, attempt, end, _ in held]
-        return Leased(incarnation, leases, jobs)
+        known = {*query.waiting, *query.running} if query.incarnation == incarnation else set[int]()
+        held = table.held(*consumer)
+        tickets = {row[0] for row in held}
+        self._members.start(tickets.intersection(known, query.running))
+        new = [row for row in held if row[0] not in known]
+        if mismatch := self._mismatch(query):
+            while new:
+                ticket = new.pop()[0]
+                table.release(ticket, 0, False, now)
+                self._members.end(ticket)
+        elif (
+            not new and consumer in self._members and table.lease(*consumer, query.count, JOB_BYTES_MAX, now)
+        ):
+            new = [row for row in table.held(*consumer) if row[0] not in tickets]
+        while len(jobs := pack_events([row[3] for row in new])) > VALUE_BYTES_MAX:
+            del new[len(new) // 2 :]
+        leases = [JobLease(ticket, attempt, doubtful) for ticket, attempt, doubtful, _ in new]
+        return Leased(
+            incarnation, leases, jobs, self.settings.jobs.schema.id, sorted(known - tickets), mismatch
+        )
 
-    def settle(self, query: SettleQuery) -> list[int]:
-        """End leases, and publish their results. Return the tickets that the consumer did not hold.
+    def _mismatch(self, query: LeaseQuery) -> str:
+        """Say why a consumer must wait for another version of the host, or of itself. Empty if it need not."""
+        jobs = self.settings.jobs.schema
+        results = self.settings.results
+        if jobs.id not in query.reads:
+            return f"its jobs are {jobs.name} v{jobs.version}, which this node does not accept"
+        if query.results and results is not None and query.results not in readable(results):
+            return f"its results are {results.schema.name} v{results.schema.version}, which does not accept those of this node"
+        return ""
+
+    def settle(self, query: SettleQuery) -> Settled:
+        """Apply outcomes, and publish their results.
 
         :raises WouldBlock: if too many results wait for a commit; nothing was changed
         """
-        if (known := self._recall(query.member, query.number)) is not None:
+        if (known := self._answers.recall(query.member, query.number, Settled)) is not None:
             return known
         if self._result_bytes > RESULT_BYTES:
             raise WouldBlock(f"{self.settings.name} is busy with other results", route=self.settings.name)
         table = self._table
-        route = self.settings.results
         now = self._now
         rows = table.held(query.group, query.member) if query.incarnation == self._graph.incarnation else []
         held = {ticket: job for ticket, _, _, job in rows}
-        expired: list[int] = []
+        answer = Settled([], [])
         results: list[Event[Any]] = []
         for outcome in query.outcomes:
-            if (job := held.pop(outcome.ticket, None)) is None:
-                expired.append(outcome.ticket)
-            elif outcome.how != "ack":
-                table.nack(outcome.ticket, outcome.how == "retry", outcome.reason or "given back", now)
+            ticket = outcome.ticket
+            if ticket not in held:
+                answer.expired.append(ticket)
+                continue
+            if outcome.how == "start":
+                self._members.start([ticket])
+                continue
+            job = held.pop(ticket)
+            self._members.end(ticket)
+            if outcome.how != "ack":
+                self._give_back(outcome, now)
+                continue
+            try:
+                if outcome.result is not None:
+                    results.append(self._result(job, outcome.result, query.results))
+            except (DecodeError, SchemaMismatch) as error:
+                # After a takeover by another version, a different worker may still be able to do the job.
+                retryable = isinstance(error, SchemaMismatch)
+                table.nack(ticket, retryable, f"the result was refused: {error.what[:REASON_CHARS_MAX]}", now)
+                answer.refused.append(ticket)
             else:
-                table.ack(outcome.ticket)
-                if outcome.result is not None and route is not None:
-                    results.append(with_payload(job, route, outcome.result))
-                    self._result_bytes += len(outcome.result)
-        if route is not None:
-            derive_all(self._graph, route, results, self.settings.name, ())
-        return self._remember(query.member, query.number, expired)
+                table.ack(ticket)
+        if self.settings.results is not None:
+            derive_all(self._graph, self.settings.results, results, self.settings.name, ())
+        return self._answers.remember(query.member, query.number, answer)
+
+    def _give_back(self, outcome: Outcome, now: int) -> None:
+        reason = outcome.reason or "given back"
+        delay_ns = round((outcome.delay_s or 0) * 1e9)
+        if outcome.how == "release":
+            self._table.release(outcome.ticket, delay_ns, False, now)
+        elif outcome.how == "retry" and outcome.delay_s is not None:
+            self._table.retry_after(outcome.ticket, delay_ns, reason, now)
+        else:
+            self._table.nack(outcome.ticket, outcome.how == "retry", reason, now)
+
+    def _result(self, job: Event[Any], data: bytes, schema_id: bytes) -> Event[Any]:
+        """Return the event for a result. This node signs it, so it checks the value itself.
+
+        :raises SchemaMismatch: if the queue takes no results of that schema
+        :raises DecodeError: if it is not a value
+        """
+        route = self.settings.results
+        if route is None:
+            raise SchemaMismatch(
+                f"{self.settings.name} has no route for results", route=self.settings.jobs.text
+            )
+        payload = route.schema.upcast(schema_id, data)
+        route.schema.decode(payload)
+        self._result_bytes += len(payload)
+        return with_payload(job, route, payload)
 
     def redrive(self, request: str, jobs: Collection[str] | None) -> int:
         """Give dead letters back to the groups in which they failed. Return their number.
 
+        Those that cannot be converted to the schema of this node stay.
+
         :raises WouldBlock: while the jobs of an earlier redrive exceed the capacity
         """
-        if (known := self._recall(request, 0)) is not None:
-            return known[0]
-        if self._table.depth > self.settings.descriptor.capacity:
+        if (known := self._answers.recall(request, 0, int)) is not None:
+            return known
+        if self._room < 0:
             name = self.settings.name
-            raise WouldBlock(f"{name} is still full from the last redrive", route=name)
+            raise WouldBlock(f"{name} holds more jobs than its capacity", route=name)
 
-        def taken(letter: DeadJob, job: Event[Any]) -> bool:
-            return (jobs is None or letter.job in jobs) and self._table.redrive(letter.group, job, self._now)
+        def taken(letter: DeadJob, job: Event[Any], schema_id: bytes) -> bool:
+            if jobs is not None and letter.job not in jobs:
+                return False
+            try:
+                return self._table.redrive(
+                    letter.group, converted(job, schema_id, self.settings.jobs), self._now
+                )
+            except (DecodeError, SchemaMismatch):
+                return False
 
         count = self._dead.remove(taken)
         self._counters["redriven"] += count
-        return self._remember(request, 0, [count])[0]
+        return self._answers.remember(request, 0, count)
 
-    def _recall(self, asker: str, number: int) -> list[int] | None:
-        """The answer to a query that was executed before, maybe on another node."""
-        if (data := self._answers.get(_ANSWER + asker)) is None:
-            return None
-        last, answer = msgspec.msgpack.decode(data, type=tuple[int, list[int]])
-        return answer if number <= last else None
+    def cancel(self, request: str, jobs: Collection[str]) -> int:
+        """Remove jobs and dead letters by their ids. Return how many were here. The others are removed when they are read."""
+        if (known := self._answers.recall(request, 0, int)) is not None:
+            return known
+        chosen = set(jobs).__contains__
+        removed = self._remove_jobs(chosen) | self._remove_dead(chosen)
+        self._counters["cancelled"] += len(removed)
+        if dropped := self._cancellations.add(job_id for job_id in jobs if job_id not in removed):
+            self._counters["cancellations_dropped"] += dropped
+        return self._answers.remember(request, 0, len(removed))
 
-    def _remember(self, asker: str, number: int, answer: list[int]) -> list[int]:
-        self._answers.pop(_ANSWER + asker, None)
-        self._answers[_ANSWER + asker] = msgspec.msgpack.encode((number, answer))
-        while sum(map(len, self._answers.values())) + NAME_BYTES * len(self._answers) > ANSWERS_BYTES_MAX:
-            self._evict_answer()
-        return answer
+    @property
+    def purged(self) -> int:
+        """How many jobs were ever purged."""
+        return self._counters["purged"]
 
-    def _evict_answer(self) -> None:
-        """Forget the oldest answer of the node that uses the most room. An asker's name begins with `NODE/`."""
-        used = Counter[str]()
-        for name, data in self._answers.items():
-            used[name.partition("/")[0]] += NAME_BYTES + len(data)
-        ((node, _),) = used.most_common(1)
-        del self._answers[next(name for name in self._answers if name.partition("/")[0] == node)]
+    def purge(self, *, only_dead: bool) -> None:
+        """Remove the dead letters. Unless `only_dead`, remove all jobs too, and those that are read until `end_purge`."""
+        removed = self._remove_dead(lambda _: True)
+        if not only_dead:
+            removed |= self._remove_jobs(lambda _: True)
+            self._purge_until = self._now + PURGE_NS
+        self._counters["purged"] += len(removed)
+
+    def end_purge(self) -> None:
+        """Keep the jobs that are read from now on."""
+        self._purge_until = 0
+
+    def _remove_jobs(self, chosen: Callable[[str], bool]) -> set[str]:
+        removed = {job.id for job in self._entering if chosen(job.id)}
+        if removed:
+            self._set_entering([job for job in self._entering if job.id not in removed])
+        for arrival, job in self._table.jobs():
+            if chosen(job.id):
+                self._table.remove(arrival)
+                removed.add(job.id)
+        self._members.forget_ended()
+        return removed
+
+    def _remove_dead(self, chosen: Callable[[str], bool]) -> set[str]:
+        self._bury_poisoned()
+        removed = set[str]()
+
+        def taken(letter: DeadJob, job: Event[Any], schema_id: bytes) -> bool:
+            if chosen(letter.job):
+                removed.add(letter.job)
+            return letter.job in removed
+
+        self._dead.remove(taken)
+        return removed
 
     def gauges(self) -> dict[str, int]:
         """Return the number of jobs, of dead letters and of consumers."""
         return {
             "jobs": self._table.depth,
             "dead_letters": len(self._dead.parts),
-            "consumers": len(self._heard),
+            "consumers": len(self._members),
         }
 
     def snapshot(self, node: str) -> QueueSnapshot:
@@ -299,6 +466,7 @@ class QueueTask(Task):
             node=node,
             route=self.settings.jobs.text,
             depth=self._table.depth,
+            delayed=self._table.set_aside,
             capacity=self.settings.descriptor.capacity,
             oldest_age=self._table.oldest_age(self._now) / 1e9,
             groups=groups,

@@ -14,15 +14,22 @@ from meshfold.mesh.member.authorization import require_action
 from meshfold.mesh.member.work_names import require_work
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.queues import (
+    QUEUE_CANCEL,
     QUEUE_LEASE,
     QUEUE_LEAVE,
+    QUEUE_PURGE,
     QUEUE_REDRIVE,
     QUEUE_SETTLE,
     QUEUE_SHOW,
     TASK,
+    Cancel,
+    Cancelled,
     Leased,
     LeaseQuery,
+    LeaveQuery,
     MemberQuery,
+    PurgeQueue,
+    QueuePurged,
     QueueSnapshot,
     Redrive,
     Redriven,
@@ -42,6 +49,11 @@ Query = TypeVar("Query", bound=MemberQuery)
 
 #: Seconds that `queue_lease` waits for a job.
 POLL_S: Final = 0.5
+#: One `queue_purge` looks so often whether the route has further jobs, with so many seconds between.
+PURGE_LOOKS: Final = 10
+PURGE_LOOK_S: Final = 0.1
+#: So many looks must find none, because the next jobs may be on their way from the broker.
+EMPTY_LOOKS: Final = 3
 
 
 class QueueServer:
@@ -57,6 +69,8 @@ class QueueServer:
         responder.serve(QUEUE_LEAVE, self._leave)
         responder.serve(QUEUE_SHOW, self._show)
         responder.serve(QUEUE_REDRIVE, self._redrive)
+        responder.serve(QUEUE_CANCEL, self._cancel)
+        responder.serve(QUEUE_PURGE, self._purge)
 
     def _running(self, name: str) -> tuple[Term, QueueTask]:
         work = self.hosted.get(name)
@@ -88,9 +102,9 @@ class QueueServer:
         query = self._of_consumer(sender, asked)
         term, task = self._running(query.queue)
         self._require_jobs(sender, task)
-        if not task.settings.schemas.startswith(query.schemas):
+        if query.results and task.settings.results is None:
             raise SchemaMismatch(
-                f"{self._node_name} runs {query.queue} with other schemas for jobs or results",
+                f"{self._node_name} runs {query.queue} without a route for results",
                 fix="declare the queue in the same way on all nodes",
                 route=task.settings.jobs.text,
             )
@@ -109,11 +123,11 @@ class QueueServer:
     async def _settle(self, sender: Identity, asked: SettleQuery) -> Settled:
         query = self._of_consumer(sender, asked)
         term, task = self._running(query.queue)
-        expired = task.settle(query)
+        settled = task.settle(query)
         await term.commit()
-        return Settled(expired)
+        return settled
 
-    async def _leave(self, sender: Identity, asked: MemberQuery) -> Nothing:
+    async def _leave(self, sender: Identity, asked: LeaveQuery) -> Nothing:
         query = self._of_consumer(sender, asked)
         term, task = self._running(query.queue)
         task.leave(query)
@@ -144,3 +158,34 @@ class QueueServer:
         )
         await term.commit()
         return Redriven(count)
+
+    async def _cancel(self, sender: Identity, query: Cancel) -> Cancelled:
+        require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
+        term, task = self._running(query.queue)
+        count = task.cancel(f"{sender.name}/cancel/{query.request}", query.jobs)
+        await term.commit()
+        return Cancelled(count)
+
+    async def _purge(self, sender: Identity, query: PurgeQueue) -> QueuePurged:
+        require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
+        term, task = self._running(query.queue)
+        before = task.purged
+        task.purge(only_dead=query.only_dead)
+        term.check_room()
+        finished = query.only_dead or await _reaches_end(term)
+        if finished and not query.only_dead:
+            task.end_purge()
+        after = task.purged
+        await term.commit()
+        return QueuePurged(before, after, finished)
+
+
+async def _reaches_end(term: Term) -> bool:
+    """Wait a moment for a term to read all stored jobs. Return whether it has."""
+    empty = 0
+    for _ in range(PURGE_LOOKS):
+        await asyncio.sleep(PURGE_LOOK_S)
+        empty += term.caught_up
+        if empty >= EMPTY_LOOKS and term.caught_up:
+            return True
+    return False

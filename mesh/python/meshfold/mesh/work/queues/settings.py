@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from meshfold._native import JobTable
-from meshfold.core import MailboxDescriptor, Route
+from meshfold.core import MailboxDescriptor, Retry, Route
 from meshfold.core.errors import WiringError
 from meshfold.core.model.route import require_same_schema
 from meshfold.mesh.member.work_names import work_pattern
@@ -16,12 +16,18 @@ from meshfold.mesh.work.queues.dead_letters import DEAD_BYTES_MAX
 __all__ = ("QueueSettings",)
 
 DEFAULT_DESCRIPTOR: Final = MailboxDescriptor(capacity=1024, delivery_mode="mpmc_unique")
+#: The pauses add up to a quarter of an hour, so jobs outlast an outage of what they need.
+DEFAULT_RETRY: Final = Retry(20, backoff=1.0, backoff_max=60.0)
+#: Leases in the table never end by time: the host ends those of silent consumers.
+_ENDLESS_S: Final = 1e9
 DEFAULT_GROUP: Final = "consumers"
 _MIB: Final = 1024 * 1024
 #: Payload bytes of the jobs in the mailbox: by default, and at most.
 JOBS_BYTES: Final = 2 * _MIB
 JOBS_BYTES_MAX: Final = 16 * _MIB
 CAPACITY_MAX: Final = 16_384
+#: So many jobs that wait for their time do not count towards the capacity.
+DELAYED_MAX: Final = 4096
 #: Room in the state for the metadata of a job, and for new jobs and results.
 ENTRY_BYTES: Final = 512
 BATCHES_BYTES: Final = 8 * _MIB
@@ -51,6 +57,7 @@ class QueueSettings:
     ) -> QueueSettings:
         """Fill in the defaults."""
         descriptor = descriptor or DEFAULT_DESCRIPTOR
+        descriptor = replace(descriptor, retry=descriptor.retry or DEFAULT_RETRY)
         if groups is None:
             groups = () if descriptor.delivery_mode == "mpmc_replicated" else DEFAULT_GROUP
         return cls(
@@ -80,6 +87,8 @@ class QueueSettings:
             require_same_schema(self.jobs, self.poison, "give the poison route the schema of the jobs")
         if not self.groups and not self.replicated:
             raise WiringError(f"{self.name} has no consumer group", fix="name one in `groups`", item="groups")
+        if not given.lease > 0:
+            raise WiringError(f"a lease cannot last {given.lease} s", fix="use more than 0", item="lease")
         self.table()
 
     @property
@@ -95,13 +104,16 @@ class QueueSettings:
     @property
     def state_bytes(self) -> int:
         """The limit for a commit. Jobs and dead letters can turn into each other, so both count twice."""
-        return 2 * (self.jobs_bytes + DEAD_BYTES_MAX) + self.descriptor.capacity * ENTRY_BYTES + BATCHES_BYTES
+        entries = self.descriptor.capacity + DELAYED_MAX
+        return 2 * (self.jobs_bytes + DEAD_BYTES_MAX) + entries * ENTRY_BYTES + BATCHES_BYTES
 
     @property
-    def schemas(self) -> bytes:
-        """The ids of the schemas that host and consumers must agree on."""
-        return self.jobs.schema.id + (b"" if self.results is None else self.results.schema.id)
+    def results_schema(self) -> bytes:
+        """The id of the schema of the results; empty if there are none."""
+        return b"" if self.results is None else self.results.schema.id
 
     def table(self) -> JobTable:
         """Return an empty mailbox."""
-        return JobTable(self.jobs, replace(self.descriptor, max_bytes=self.jobs_bytes).policy())
+        capacity = self.descriptor.capacity + DELAYED_MAX
+        rules = replace(self.descriptor, capacity=capacity, max_bytes=self.jobs_bytes, lease=_ENDLESS_S)
+        return JobTable(self.jobs, rules.policy(pauses_by_key=True))

@@ -6,12 +6,12 @@ import asyncio
 import concurrent.futures
 import threading
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import Any
 
 from meshfold.core import Event
-from meshfold.core.errors import LeaseExpired, TransportTimeout, WiringError
+from meshfold.core.errors import EncodeError, LeaseExpired, TransportTimeout, WiringError
 from meshfold.mesh.base.reply import is_inside
 from meshfold.mesh.protocol.queues import (
     JOB_BYTES_MAX,
@@ -19,14 +19,14 @@ from meshfold.mesh.protocol.queues import (
     QUEUE_SETTLE,
     MemberQuery,
     Outcome,
+    Settled,
     SettleQuery,
 )
 from meshfold.mesh.work.queues.host_client import HostClient
 
 __all__ = ("Settlement", "Settlements", "refuse_in_loop")
 
-#: The tickets of a batch whose leases had expired.
-_Answer = concurrent.futures.Future[frozenset[int]]
+_Answer = concurrent.futures.Future[Settled]
 
 
 def refuse_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
@@ -41,8 +41,9 @@ def refuse_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
 class Settlement:
     """An outcome on its way to the queue. Await it, or call `result`, to know that it is committed. You need not.
 
-    Both raise `LeaseExpired` if the lease had ended before: the job is then delivered again, and this result is dropped. They
-    raise `TransportClosed` if the consumer was closed before the queue answered, so that the outcome is unknown.
+    Both raise `LeaseExpired` if the lease had ended before: the job was cancelled or is delivered again, and this result is
+    dropped. They raise `EncodeError` if the queue has refused the result, and
+    `TransportClosed` if the consumer was closed before the queue answered, so that the outcome is unknown.
     """
 
     __slots__ = ("_answer", "_event", "_loop", "_ticket")
@@ -54,6 +55,30 @@ class Settlement:
         self._ticket = ticket
         self._event = event
         self._loop = loop
+
+    @classmethod
+    def too_late(cls, ticket: int, event: Event[Any], loop: asyncio.AbstractEventLoop) -> Settlement:
+        """Return the settlement of a lease that is known to have ended."""
+        answer = _Answer()
+        answer.set_result(Settled([ticket]))
+        return cls(answer, ticket, event, loop)
+
+    @property
+    def answered(self) -> bool:
+        """Whether `result` would return or raise at once."""
+        return self._answer.done()
+
+    @property
+    def counted(self) -> bool:
+        """Whether `result` would return at once."""
+        if not self.answered or self._answer.exception() is not None:
+            return False
+        settled = self._answer.result()
+        return self._ticket not in settled.expired and self._ticket not in settled.refused
+
+    def when_answered(self, callback: Callable[[], None]) -> None:
+        """Have a function called in the node's event loop once this is `answered`."""
+        self._answer.add_done_callback(lambda _: self._loop.call_soon_threadsafe(callback))
 
     def __await__(self) -> Generator[Any, None, None]:
         self._check((yield from asyncio.wrap_future(self._answer).__await__()))
@@ -71,11 +96,16 @@ class Settlement:
         except concurrent.futures.TimeoutError:
             raise TransportTimeout(f"no answer of the queue within {timeout} s", timeout_s=timeout) from None
 
-    def _check(self, expired: frozenset[int]) -> None:
-        if self._ticket in expired:
+    def _check(self, settled: Settled) -> None:
+        if self._ticket in settled.refused:
+            raise EncodeError(
+                f"the queue has refused the result of {self._event.id}, because it does not fit its schema",
+                fix="declare `results` as the node that runs the queue does",
+            )
+        if self._ticket in settled.expired:
             raise LeaseExpired(
-                f"the lease on {self._event.id} has expired",
-                fix="acknowledge earlier, or use a longer lease",
+                f"the lease on {self._event.id} has ended",
+                fix="unless the job was cancelled or timed out, check the network, and do not block the node's event loop",
                 event=self._event.id,
                 ticket=self._ticket,
                 current=None,
@@ -94,9 +124,12 @@ class _Batch:
 class Settlements:
     """The outcomes that wait for the host. There are at most as many as the consumer has leases."""
 
-    def __init__(self, host: HostClient, member: MemberQuery, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, host: HostClient, member: MemberQuery, results_schema: bytes, loop: asyncio.AbstractEventLoop
+    ) -> None:
         self._host = host
         self._member = member
+        self._results_schema = results_schema
         self._loop = loop
         self._lock = threading.Lock()
         self._batches: deque[_Batch] = deque()
@@ -124,6 +157,12 @@ class Settlements:
             batch.open = batch.size < JOB_BYTES_MAX and len(batch.outcomes) < JOBS_MAX
             return Settlement(batch.answer, outcome.ticket, event, self._loop)
 
+    def too_late(self, ticket: int, event: Event[Any]) -> Settlement:
+        """Count an outcome for a lease that is known to have ended."""
+        with self._lock:
+            self.expired += 1
+        return Settlement.too_late(ticket, event, self._loop)
+
     async def run(self) -> None:
         """Send until cancelled, or until the host refuses."""
         member = self._member
@@ -137,14 +176,21 @@ class Settlements:
                     batch.open = False
                 number += 1
                 query = SettleQuery(
-                    member.queue, member.group, member.member, batch.incarnation, number, batch.outcomes
+                    member.queue,
+                    member.group,
+                    member.member,
+                    batch.incarnation,
+                    number,
+                    batch.outcomes,
+                    self._results_schema,
                 )
-                expired = frozenset((await self._host.ask(QUEUE_SETTLE, query)).expired)
-                self.committed += len(batch.outcomes) - len(expired)
-                self.expired += len(expired)
+                settled = await self._host.ask(QUEUE_SETTLE, query)
+                ended = {outcome.ticket for outcome in batch.outcomes if outcome.how != "start"}
                 with self._lock:
+                    self.committed += len(ended.difference(settled.expired, settled.refused))
+                    self.expired += len(ended.intersection(settled.expired))
                     self._batches.popleft()
-                batch.answer.set_result(expired)
+                batch.answer.set_result(settled)
 
     async def flush(self) -> None:
         """Return when all outcomes so far are answered."""

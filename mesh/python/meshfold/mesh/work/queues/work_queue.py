@@ -55,22 +55,33 @@ class WorkQueue(Generic[T]):
         self.closed = False
 
     def consumer(
-        self, group: str | None = None, *, name: str = "consumer", prefetch: int = 0
+        self,
+        group: str | None = None,
+        *,
+        name: str = "consumer",
+        prefetch: int = 0,
+        job_timeout: float | None = None,
     ) -> QueueConsumer[T]:
         """Join a consumer group.
 
         :param group: None: a group of its own in the mode `mpmc_replicated`, else the first of the queue's groups
         :param name: the start of the member's name in listings
-        :param prefetch: how many jobs are leased in advance, up to 1024. This makes short jobs much faster. Their leases run
-            while they wait, and count as attempts
+        :param prefetch: how many jobs are leased in advance, up to 1024. This makes short jobs much faster. They use up no attempt
+            while they wait, and go back to the queue if none is taken during the `lease` of its descriptor
+        :param job_timeout: seconds after which a running job counts as failed, so that another worker gets it. It is noticed
+            within two seconds, and does not interrupt your code. None: a job may take any time
         :raises GrantDenied: without PAYLOAD_OPEN on the jobs, or without WRITE_REQUEST or OWN on the routes of the queue
-        :raises WiringError: for a prefetch out of range, more than 16 consumers on this node, or if the queue is closed
+        :raises WiringError: for a prefetch or a timeout out of range, more than 16 consumers on this node, or if the queue is closed
         """
         settings = self._settings
         require_work(self._trust.book, self._me.identity, self.name, Action.WRITE_REQUEST, Action.OWN)
         self._trust.require(Action.PAYLOAD_OPEN, settings.jobs)
         if not 0 <= prefetch <= JOBS_MAX:
             raise WiringError(f"prefetch cannot be {prefetch}", fix=f"use 0 to {JOBS_MAX}", item="prefetch")
+        if job_timeout is not None and not job_timeout > 0:
+            raise WiringError(
+                f"job_timeout cannot be {job_timeout}", fix="use more than 0", item="job_timeout"
+            )
         member = f"{name[:64]}-{secrets.token_hex(6)}"
         who = MemberQuery(self.name, group or (member if settings.replicated else settings.groups[0]), member)
         with self._lock:
@@ -83,7 +94,9 @@ class WorkQueue(Generic[T]):
                     fix="let several threads or tasks share a consumer",
                     item=self.name,
                 )
-            self._consumers.append(QueueConsumer(self._host, settings, who, prefetch, self._scope))
+            self._consumers.append(
+                QueueConsumer(self._host, settings, who, prefetch, job_timeout, self._scope)
+            )
             return self._consumers[-1]
 
     def snapshot(self, timeout: float = 10.0) -> Reply[QueueSnapshot]:
@@ -98,14 +111,40 @@ class WorkQueue(Generic[T]):
     def redrive(self, jobs: Iterable[str] | None = None, *, timeout: float = 10.0) -> Reply[int]:
         """Deliver dead letters again, with the same ids, to the groups in which they failed. Return their number.
 
-        They go to the end of the queue, and their attempts begin at 1.
+        They go to the end of the queue, and their attempts begin at 1. Those that cannot be converted to the present schema
+        stay.
 
         :param jobs: the ids of the jobs; None for all
         :param timeout: seconds
-        :raises TransportTimeout: if no node runs the queue, or it is still full from the last redrive
+        :raises TransportTimeout: if no node runs the queue, or it holds more jobs than its capacity, as after a redrive
         :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
         """
         return Reply(self._host.redrive(jobs, timeout), self._scope.loop)
+
+    def cancel(self, jobs: Iterable[str], *, timeout: float = 10.0) -> Reply[int]:
+        """Remove jobs for all groups, whether they wait, run or are dead letters. Return how many were found.
+
+        A running job is not interrupted: its `lost` becomes True, and its outcome is dropped. The queue remembers the newest
+        10,000 ids that it did not find, and removes those jobs when it reads them from the route.
+
+        :param jobs: the ids of the jobs, which are those of their events
+        :param timeout: seconds
+        :raises TransportTimeout: if no node runs the queue
+        :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
+        """
+        return Reply(self._host.cancel(jobs, timeout), self._scope.loop)
+
+    def purge(self, *, only_dead: bool = False, timeout: float = 10.0) -> Reply[int]:
+        """Remove all jobs as `cancel` does, with the dead letters and those that wait in the route. Return their number.
+
+        Jobs that are published during the call may be removed too. Other readers of the route keep their events.
+
+        :param only_dead: remove only the dead letters
+        :param timeout: seconds without progress
+        :raises TransportTimeout: if no node runs the queue, or it cannot read its route. Some jobs may be removed
+        :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
+        """
+        return Reply(self._host.purge(timeout, only_dead=only_dead), self._scope.loop)
 
     def close(self) -> Reply[None]:
         """Close this node's consumers, and let another node run the queue. Its jobs stay. Idempotent."""

@@ -1,0 +1,52 @@
+"""The answers that a queue remembers, so that a repeated query is not executed again, not even by another node."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Final, TypeVar
+
+import msgspec
+
+__all__ = ("QueueAnswers",)
+
+Answer = TypeVar("Answer")
+
+#: Bytes of the answers, and what the name of each counts.
+ANSWERS_BYTES_MAX: Final = 1024 * 1024
+NAME_BYTES: Final = 512
+_PREFIX: Final = "answer "
+
+
+class QueueAnswers:
+    """The last answer to each asker, as parts of the state. An asker's name begins with `NODE/`."""
+
+    def __init__(self, saved: Mapping[str, bytes]) -> None:
+        self.parts = {name: data for name, data in saved.items() if name.startswith(_PREFIX)}
+
+    def recall(self, asker: str, number: int, kind: type[Answer]) -> Answer | None:
+        """Return the answer to a query that was executed before."""
+        if (data := self.parts.get(_PREFIX + asker)) is None:
+            return None
+        last, answer = msgspec.msgpack.decode(data, type=tuple[int, msgspec.Raw])
+        return msgspec.msgpack.decode(answer, type=kind) if number <= last else None
+
+    def remember(self, asker: str, number: int, answer: Answer) -> Answer:
+        """Keep an answer in place of the asker's last one, and return it."""
+        self.forget(asker)
+        self.parts[_PREFIX + asker] = msgspec.msgpack.encode((number, answer))
+        while sum(map(len, self.parts.values())) + NAME_BYTES * len(self.parts) > ANSWERS_BYTES_MAX:
+            self._evict()
+        return answer
+
+    def forget(self, asker: str) -> None:
+        """Drop the answer to an asker, if there is one."""
+        self.parts.pop(_PREFIX + asker, None)
+
+    def _evict(self) -> None:
+        """Forget the oldest answer of the node that uses the most room."""
+        used = Counter[str]()
+        for name, data in self.parts.items():
+            used[name.partition("/")[0]] += NAME_BYTES + len(data)
+        ((node, _),) = used.most_common(1)
+        del self.parts[next(name for name in self.parts if name.partition("/")[0] == node)]
