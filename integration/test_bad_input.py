@@ -78,6 +78,7 @@ def refused(answer: subprocess.CompletedProcess[str], code: int, *named: str) ->
     ],
     ids=lambda value: " ".join(value)[:60] if isinstance(value, tuple) else "",
 )
+@pytest.mark.soak
 def test_what_cannot_be_used_is_one_line_and_exit_code_two(
     meshfold: Callable[..., Any], tmp_path: Path, arguments: tuple[str, ...], named: str
 ) -> None:

@@ -154,6 +154,7 @@ def _token(machine: Machine) -> str:
 
 
 @pytest.mark.parametrize("name", ASKED)
+@pytest.mark.soak
 def test_json_of_a_command_is_one_document_with_its_fields(mesh: Machine, name: str) -> None:
     words, fields = ASKED[name]
     answer = mesh.meshfold(*name.split(), *words(mesh), "--json")

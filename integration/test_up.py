@@ -288,6 +288,7 @@ def test_up_dies_with_its_children_on_sigkill(up: Callable[..., Any], until: Cal
         (["up", "--dir", "/proc/no-such-place"], "/proc/no-such-place"),
     ],
 )
+@pytest.mark.slow
 def test_bad_input_is_one_line_and_exit_code_two(
     up: Callable[..., Any], arguments: list[str], names: str
 ) -> None:

@@ -248,6 +248,7 @@ def seeds(part: int) -> Iterator[int]:
 
 @pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.parametrize("case", [windows, sessions, joins, rolling], ids=lambda case: case.__name__)
+@pytest.mark.slow
 def test_results_are_those_of_the_reference(case: Callable[[Random], None], part: int) -> None:
     for seed in seeds(part):
         try:

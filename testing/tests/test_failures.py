@@ -94,7 +94,6 @@ def test_an_unexplained_event_fails_the_test(monkeypatch: pytest.MonkeyPatch) ->
 
     async def miscounted(reporter: Reporter, sections: tuple[str, ...]) -> object:
         report = await own(reporter, sections)
-        assert report.rows is not None
         rows: list[FlowRow] = [structs.replace(row, unexplained=1) for row in report.rows.flow]
         return structs.replace(report, rows=structs.replace(report.rows, flow=rows))
 

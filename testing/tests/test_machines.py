@@ -171,6 +171,21 @@ def test_a_test_that_waits_for_ever_is_told_where() -> None:
         run(work)
 
 
+def test_a_loop_that_spins_gets_to_its_end() -> None:
+    async def work(simulation: Simulation) -> None:
+        end = monotonic() + 1
+        while monotonic() < end:  # noqa: ASYNC110 - that is the test
+            await asyncio.sleep(0)
+        assert simulation.scheduler.turns < 30_000
+
+    run(work)
+
+
+def test_what_is_not_simulated_is_refused() -> None:
+    with pytest.raises(OSError, match="use a LocalMesh"):
+        run(lambda simulation: asyncio.create_subprocess_exec("true"))
+
+
 def test_the_timers_and_the_waits_of_a_graph_follow_the_simulated_time() -> None:
     async def work(simulation: Simulation) -> None:
         with mf.Graph() as graph:

@@ -13,6 +13,7 @@ import struct
 from collections import Counter
 from collections.abc import Callable
 
+import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected, KeyMissing
 from meshfold.core.model.registry import Action, FrameKind
@@ -265,6 +266,7 @@ class Attacker:
         return opened
 
 
+@pytest.mark.slow
 async def test_ten_thousand_attempts_read_nothing_and_change_nothing(mesh: LocalMesh) -> None:
     seed = random.randrange(2**32)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
 from meshfold.mesh.node.local import LocalMesh
@@ -14,6 +15,7 @@ from waiting import until
 IMAGE = route("edge", "camera", "image", schema=Schema.bytes("image"))
 
 
+@pytest.mark.simulated
 async def test_an_event_of_several_mib_arrives_whole_between_small_ones(mesh: LocalMesh) -> None:
     seed = random.randrange(2**32)
     values = [b"before", random.Random(seed).randbytes(5 * 1024 * 1024), b"after"]

@@ -102,6 +102,7 @@ async def test_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its
     assert (row.dropped, row.unexplained) == ({}, 0)
 
 
+@pytest.mark.simulated
 async def test_the_snapshot_shows_who_holds_a_route_up_and_how_much_it_still_takes(
     mesh: LocalMesh,
 ) -> None:
@@ -271,6 +272,7 @@ def out_edge(node: Node) -> int:
     return next(info.edge for info in node.graph.flow.credit() if info.authority == "bridge")
 
 
+@pytest.mark.simulated
 async def test_without_block_the_oldest_go_counted_at_both_ends_before_any_frame_shows_the_gap(
     mesh: LocalMesh,
 ) -> None:

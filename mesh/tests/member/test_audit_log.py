@@ -32,6 +32,7 @@ WAIT_S = 30.0
 FLOW = route("edge", "line", "flow", schema=Schema.int())
 
 
+@pytest.mark.simulated
 async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
@@ -160,6 +161,7 @@ def test_the_commands_list_rotate_and_read(mesh: LocalMesh) -> None:
         assert len(document["links"]) == 2
 
 
+@pytest.mark.simulated
 async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) -> None:
     reading = Action.META_READ | Action.PAYLOAD_OPEN
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:

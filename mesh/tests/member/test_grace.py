@@ -112,6 +112,7 @@ async def test_login_and_grant_outlast_the_longest_period(tmp_path: Path) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["edge", "panel"])
+@pytest.mark.simulated
 async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_from_a_contact(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:

@@ -200,6 +200,7 @@ async def test_node_run_waits_for_its_server_as_long_as_it_is_told(mesh: LocalMe
         await process.communicate()
 
 
+@pytest.mark.simulated
 async def test_a_node_waits_longer_for_a_voter_that_is_slower_than_its_first_question_allows(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -86,6 +86,7 @@ async def test_a_change_whose_answer_was_lost_is_applied_once(
         assert (await edge.control_log.put("app/edge/count", b"2")) == index + 1
 
 
+@pytest.mark.simulated
 async def test_a_watch_is_gap_free_over_a_restart_of_the_voter(mesh: LocalMesh) -> None:
     hub = mesh.node("hub")
     await hub.__aenter__()

@@ -195,6 +195,7 @@ async def test_the_owner_has_its_part_of_the_time_that_is_left_when_it_is_found(
 
 
 @pytest.mark.parametrize("time_ns", [2**63, -(2**63) - 1, 2**64 - 1])
+@pytest.mark.simulated
 async def test_a_time_beyond_64_bits_is_refused_on_both_sides_and_nothing_is_taken(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, time_ns: int
 ) -> None:
@@ -300,6 +301,7 @@ async def test_what_cannot_be_asked_says_why(mesh: LocalMesh) -> None:
         assert edge.graph.latest(LAMP.request) is None
 
 
+@pytest.mark.simulated
 async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -> None:
     shared = route("pair", "valve", "open", schema=Schema.bool(), plane="write", variant="request")
     assert mesh.context is not None and mesh.context.authority_dir is not None

@@ -35,6 +35,7 @@ async def test_a_named_reader_resumes_while_the_producer_is_away(mesh: LocalMesh
         assert values(await read_all(mesh, name="audit")) == list(range(200))
 
 
+@pytest.mark.simulated
 async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("reader") as reader:
         shared = edge.share(COUNTS, contract="at_least_once")

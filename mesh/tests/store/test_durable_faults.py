@@ -106,6 +106,7 @@ async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Pa
 
 
 @pytest.mark.slow
+@pytest.mark.simulated
 async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
@@ -128,6 +129,7 @@ async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(m
 
 
 @pytest.mark.slow
+@pytest.mark.simulated
 async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -235,6 +237,7 @@ async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
 
 
 @pytest.mark.slow
+@pytest.mark.simulated
 async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_order(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,6 +274,7 @@ async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
 
 
 @pytest.mark.slow
+@pytest.mark.simulated
 async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -312,6 +316,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
 
 
 @pytest.mark.slow
+@pytest.mark.simulated
 async def test_reading_across_a_key_rotation_names_the_grant_and_goes_on_with_it(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
         shared = edge.share(COUNTS, contract="at_least_once")
@@ -474,6 +479,7 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
 
 
 @pytest.mark.slow
+@pytest.mark.simulated
 async def test_any_voter_keeps_the_store_and_one_alone_serves_readers(three: LocalMesh) -> None:
     voters = Voters(three)
     await voters.start(*NAMES)

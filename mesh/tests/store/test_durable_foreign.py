@@ -152,6 +152,7 @@ def test_the_patterns_of_bursts_cover_no_durable_route() -> None:
     assert patterns("a.b.c.d.e.", "a.b.x.d.e.") == ["mf.id.s.here.a.b.x.d.e.*"]
 
 
+@pytest.mark.simulated
 async def test_routes_are_checked_in_turn_until_a_loss_is_found(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +210,7 @@ async def only_events_are_left(mesh: LocalMesh, hub: Node, expected: list[int]) 
     assert values(await read_all(mesh)) == expected
 
 
+@pytest.mark.simulated
 async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_erases_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -231,6 +233,7 @@ async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_eras
         assert await losses(hub) == 0
 
 
+@pytest.mark.simulated
 async def test_a_revoked_owner_keeps_what_no_voter_had_counted_and_erases_nothing_after_a_change_of_leader(
     three: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -255,6 +258,7 @@ async def test_a_revoked_owner_keeps_what_no_voter_had_counted_and_erases_nothin
         await voters.stop(*voters.nodes)
 
 
+@pytest.mark.simulated
 async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_again(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)

@@ -402,6 +402,7 @@ async def results_of_the_next_run(mesh: LocalMesh) -> list[int]:
 
 
 @pytest.mark.parametrize("how", ["plain", "async"])
+@pytest.mark.simulated
 async def test_a_result_of_a_timer_comes_again_if_its_observer_raised(
     mesh: LocalMesh, edge: Node, how: str
 ) -> None:

@@ -1,8 +1,11 @@
-"""A whole mesh for a test: a real server, real files, nodes in this process."""
+"""A whole mesh for a test: real files, and nodes in this process.
+
+Its server is real, and so is its time. A test with the marker `simulated` gets the simulated broker and simulated time instead.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -10,20 +13,32 @@ from meshfold.mesh.node.local import LocalMesh
 from voting import NAMES
 
 
+def _running(request: pytest.FixtureRequest, voters: Sequence[str]) -> Iterator[LocalMesh]:
+    folder: Path = request.getfixturevalue("tmp_path")
+    request.getfixturevalue("monkeypatch").setenv("MESHFOLD_CONTEXTS", str(folder / "contexts"))
+    if request.node.get_closest_marker("simulated"):
+        from simulated_server import simulated_local_mesh
+
+        yield from simulated_local_mesh(request.getfixturevalue("simulated_mesh"), folder / "state", voters)
+    else:
+        with LocalMesh(folder / "state", voters=voters) as running:
+            yield running
+
+
 @pytest.fixture
-def mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalMesh]:
+def mesh(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[LocalMesh]:
     """A running mesh without nodes; contexts stay in the test's folder."""
-    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
-    with LocalMesh(tmp_path / "state") as running:
-        yield running
+    yield from _running(request, ("hub",))
 
 
 @pytest.fixture
-def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalMesh]:
+def three(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[LocalMesh]:
     """A running mesh of three voters, none of which runs yet."""
-    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
-    with LocalMesh(tmp_path / "state", voters=NAMES) as running:
-        yield running
+    yield from _running(request, NAMES)
 
 
 @pytest.fixture

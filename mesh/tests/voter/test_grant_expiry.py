@@ -214,6 +214,7 @@ async def test_grants_that_expired_without_a_voter_cause_one_rotation_and_none_a
             await cut_off(hub, grants[0], client_of(mesh, folder, stolen))
 
 
+@pytest.mark.simulated
 async def test_the_next_leader_finishes_an_end_without_a_second_rotation(
     three: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

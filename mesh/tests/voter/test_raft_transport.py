@@ -65,6 +65,7 @@ async def attack(three: LocalMesh) -> AsyncIterator[Attack]:
     await voters.stop(*list(voters.nodes))
 
 
+@pytest.mark.simulated
 async def test_frames_that_are_no_voters_are_refused_and_counted(attack: Attack) -> None:
     control = attack.voters.control(attack.victim)
     session = parts_of(attack.voters.nodes[attack.victim])
@@ -124,6 +125,7 @@ async def test_a_repeated_frame_is_refused(attack: Attack) -> None:
     await until(lambda: attack.rejected["replay"] >= before + 3)
 
 
+@pytest.mark.simulated
 async def test_what_the_voters_say_is_sealed(attack: Attack) -> None:
     heard: list[bytes] = []
 
@@ -153,6 +155,7 @@ async def test_the_server_lets_only_voters_speak_there_and_only_the_voter_listen
     assert refusals[-1].action == "broker"
 
 
+@pytest.mark.simulated
 async def test_what_waits_to_be_sent_is_bounded_and_the_oldest_goes(attack: Attack) -> None:
     parts = parts_of(attack.voter)
     wire = RaftTransport(
@@ -171,6 +174,7 @@ async def test_what_waits_to_be_sent_is_bounded_and_the_oldest_goes(attack: Atta
     assert wire.lost == {"overflow_oldest": 44, "member": 1}
 
 
+@pytest.mark.simulated
 async def test_voters_use_channels_refuse_copies_and_replace_a_channel_that_was_lost(attack: Attack) -> None:
     seen: list[bytes] = []
     await attack.hostile.subscribe(attack.subject, lambda message: seen.append(message.data))

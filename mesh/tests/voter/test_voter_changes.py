@@ -321,6 +321,7 @@ async def test_nodes_follow_a_second_rebuild_from_the_same_copy_and_it_keeps_the
         assert "ALARM" not in "".join(edge.records.problems.lines())
 
 
+@pytest.mark.simulated
 async def test_a_repeated_retirement_changes_the_policy_once_and_the_node_is_not_missed(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,6 +31,7 @@ def patient_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshfold.mesh.work.queues.members.SILENT_NS", 600 * 10**9)
 
 
+@pytest.mark.simulated
 async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> None:
     rules = MailboxDescriptor(4, "mpmc_unique", lease=600.0)
     mesh.grant("hub", Capability(Action.WRITE_REQUEST, "state.internal.work.squares.>"))

@@ -117,6 +117,7 @@ def test_the_commits_of_a_long_term_are_missed_and_stay_below_those_of_the_next_
         assert number < next_number(0, token + snapshots + 1)
 
 
+@pytest.mark.simulated
 async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         with pytest.raises(GrantDenied, match="state.internal.work.totals.>"):
@@ -230,6 +231,7 @@ def is_trimmed(work: Work) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.simulated
 async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("operator") as operator:
         hub.share(NUMBERS, contract="at_least_once")
@@ -280,6 +282,7 @@ async def test_a_trace_continues_through_work(
 
 
 @pytest.mark.slow
+@pytest.mark.simulated
 async def test_a_state_that_nobody_has_any_more_is_counted(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -300,6 +303,7 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
 
 
 @pytest.mark.slow
+@pytest.mark.simulated
 async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh: LocalMesh) -> None:
     def grow(graph: Graph) -> None:
         graph.pipe(NUMBERS).scan(lambda data, size: data + bytes(size), b"").map(len).into(TOTALS)
@@ -321,6 +325,7 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
 
 
 @pytest.mark.slow
+@pytest.mark.simulated
 async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMesh) -> None:
     voters = {name: three.node(name) for name in NAMES}
     source = route("line", "in", "numbers", schema=Schema.int())
@@ -415,6 +420,7 @@ async def test_events_on_their_way_to_a_partition_survive_a_wiped_broker(
 
 
 @pytest.mark.slow
+@pytest.mark.simulated
 async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_silent(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

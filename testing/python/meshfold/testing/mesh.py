@@ -19,6 +19,7 @@ from meshfold.mesh.member.enrolment.init_mesh import init_mesh
 from meshfold.mesh.member.grace import check_grace
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.apps.runner import App
+from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.ops.cli.status import Status
 from meshfold.security.policy_record import GRACE_MS
 from meshfold.testing.broker import BrokerStore
@@ -525,14 +526,13 @@ class SimulatedMesh:
                         self.timeline.add_failure(program.machine.name, text)
 
 
-async def _flow_rows(node: Node) -> Sequence[Any]:
+async def _flow_rows(node: Node) -> Sequence[FlowRow]:
     """A node that is closing, or whose event loop is blocked, has none to give."""
     try:
         async with asyncio.timeout(SETTLE_S):
-            rows = (await node.report("flow")).rows
+            return (await node.report("flow")).rows.flow
     except (TimeoutError, WiringError):
         return ()
-    return () if rows is None else rows.flow
 
 
 def _name_and_app(member: Member) -> tuple[str, App | None]:

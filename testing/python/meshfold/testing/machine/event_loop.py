@@ -23,6 +23,9 @@ __all__ = ("EventLoop",)
 
 #: Threads for `asyncio.to_thread`. The default depends on the machine.
 THREADS: Final = 16
+_NOT_SIMULATED: Final = (
+    "a simulated event loop has only plain TCP; for TLS, real sockets or processes use a LocalMesh"
+)
 
 
 class _Task(asyncio.Task[Any]):
@@ -30,7 +33,8 @@ class _Task(asyncio.Task[Any]):
 
     _number: int
 
-    def __new__(cls, work: Any, *, loop: Any, **options: Any) -> Self:
+    def __new__(cls, *arguments: Any, **options: Any) -> Self:
+        loop = options["loop"]
         task = super().__new__(cls)
         task._number = next(loop.task_numbers)
         loop.tasks[task._number] = task
@@ -246,7 +250,15 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
         _refuse_real_sockets(options)
         return self.process.world.network.listen(self, protocol_factory, port)
 
+    def _refuse(self, *arguments: Any, **options: Any) -> Any:
+        raise OSError(errno.EOPNOTSUPP, _NOT_SIMULATED)
+
+    add_reader: Any = _refuse
+    add_writer: Any = _refuse
+    sock_connect = create_datagram_endpoint = create_unix_connection = _refuse
+    create_unix_server = subprocess_exec = subprocess_shell = connect_read_pipe = connect_write_pipe = _refuse
+
 
 def _refuse_real_sockets(options: dict[str, Any]) -> None:
     if options.get("ssl") or options.get("sock"):
-        raise OSError(errno.EOPNOTSUPP, "the simulated network has no TLS and no real sockets")
+        raise OSError(errno.EOPNOTSUPP, _NOT_SIMULATED)

@@ -7,7 +7,7 @@ Nouns
 
 Invariants
 - One real thread runs at a time. The others wait at their gates.
-- Time moves only when no runner is ready, and by a microsecond for each turn.
+- Time moves only when no runner is ready, and by a moment for each turn.
 - The seed alone chooses among the ready runners.
 - A process that is paused or dead gets no turn.
 """
@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 __all__ = ("Ended", "Runner", "Scheduler", "Sleeper", "Timer", "current", "nanoseconds", "outside")
 
 TURN_NS: Final = 1_000
+#: After so many turns without a rest, each takes about as long as a real one. So a loop that spins also gets to its end.
+BUSY_TURNS: Final = 2_000
+BUSY_TURN_NS: Final = 50_000
 #: The monotonic clock at the start. No real one is 0.
 START_NS: Final = 1_000 * 10**9
 #: Finalizers can wake threads, so the garbage collector runs only after fixed numbers of turns.
@@ -159,6 +162,7 @@ class Scheduler:
         self._ready: list[Runner] = []
         self._timers: list[tuple[int, int, Timer]] = []
         self._numbers = itertools.count()
+        self._busy_turns = 0
         self._driver = 0
         self._returned = _closed_gate()
         self._finished = _closed_gate()
@@ -239,7 +243,8 @@ class Scheduler:
     def _next_runner(self) -> Runner | None:
         """Move the time, call the timers that are due, and choose who runs."""
         ready = self._ready
-        self.now_ns += TURN_NS
+        self._busy_turns = self._busy_turns + 1 if ready else 0
+        self.now_ns += TURN_NS if self._busy_turns < BUSY_TURNS else BUSY_TURN_NS
         self.turns += 1
         if self.turns % COLLECT_TURNS == 0:
             gc.collect(1)
