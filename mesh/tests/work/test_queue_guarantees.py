@@ -294,3 +294,33 @@ async def test_old_and_new_workers_run_side_by_side(simulated_mesh: SimulatedMes
     await store(shop, OLD_JOBS, [Refund(300)])
     assert await drain(old.queue("refunds", OLD_JOBS, host=False).consumer()) == []
     assert await drain(upgraded) == [Refund(3)]
+
+
+@dataclass
+class RefundWithNote:
+    amount: float
+    note: str = "none"
+
+
+async def test_workers_with_compatible_schemas_share_the_jobs_under_either_host(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    shop, old, new = await start(simulated_mesh, "shop", "old", "new")
+    noted = Schema.of(RefundWithNote)
+    jobs = route("shop", "pay", "refunds", schema=noted)
+    paid = route("shop", "pay", "paid", schema=noted)
+    await store(shop, OLD_JOBS, [Refund(amount) for amount in range(5)])
+    first = old.queue("refunds", OLD_JOBS, results=OLD_PAID)
+    await (await receive(first.consumer())).nack(retryable=False)
+    second = new.queue("refunds", jobs, results=paid)
+    old_worker = shop.queue("refunds", OLD_JOBS, results=OLD_PAID, host=False).consumer()
+    new_worker = second.consumer()
+    for amount in (1, 3):
+        job = await receive(old_worker)
+        await job.ack(job.value)
+        noted_job = await receive(new_worker)
+        await noted_job.ack(noted_job.value)
+        assert (job.value, noted_job.value) == (Refund(amount), RefundWithNote(amount + 1))
+        await first.close()
+    assert await second.redrive() == 1
+    assert await drain(new_worker) == [RefundWithNote(0)]

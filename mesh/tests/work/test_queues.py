@@ -121,7 +121,7 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
             await b.queue("jobs", JOBS, results=DONE, host=False).consumer().areceive()
         host = parts_of(hub).failover.queues.host_of("jobs")
         with pytest.raises(GrantDenied):
-            await host.ask(QUEUE_LEASE, LeaseQuery("jobs", "consumers", "thief", 1, []), WAIT_S)
+            await host.ask(QUEUE_LEASE, LeaseQuery("jobs", "consumers", "thief", 1, b""), WAIT_S)
         with pytest.raises(GrantDenied):
             await host.redrive(None, WAIT_S)
         with pytest.raises(GrantDenied):

@@ -200,7 +200,7 @@ def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: A
     incarnation = host.graph.origin.incarnation
     while box.snapshot().depth:
         host.commit(0.125)
-        query = LeaseQuery(*who, 1, [NUMBERS.schema.id], incarnation=incarnation)
+        query = LeaseQuery(*who, 1, NUMBERS.schema.id, incarnation=incarnation)
         host.queue.join(query)
         expected = consumer.receive_nowait()
         leased = host.queue.lease(query)
@@ -225,7 +225,7 @@ def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: A
             ticket
         ]
         for _ in range(2):
-            settle = SettleQuery(*who, incarnation, ticket, [outcome], TOTALS.schema.id)
+            settle = SettleQuery(*who, incarnation, ticket, [outcome], TOTALS.schema.description)
             assert host.queue.settle(settle) == Settled([])
             host.commit()
             host.take_over()
@@ -238,7 +238,7 @@ def test_a_silent_consumer_loses_its_jobs_and_a_huge_job_blocks_nothing() -> Non
     source = Graph()
     host.queue.take(ALARMS, [source.publish(ALARMS, text) for text in ("x" * 300_000, "small")])
     for attempt, member in enumerate(("dies", "next"), 1):
-        query = LeaseQuery("test", "consumers", member, 5, [ALARMS.schema.id])
+        query = LeaseQuery("test", "consumers", member, 5, ALARMS.schema.id)
         host.queue.join(query)
         leased = host.queue.lease(query)
         assert [lease.attempt for lease in leased.leases] == [attempt]
@@ -255,7 +255,7 @@ def test_invented_consumers_neither_fill_the_state_nor_evict_the_answers_of_othe
 ) -> None:
     host = Host(queue_spec(QueueSettings.of("test", NUMBERS, None, None, None, None)))
     host.queue.take(NUMBERS, [Graph().publish(NUMBERS, 1)])
-    query = LeaseQuery("test", "consumers", "honest/one", 1, [NUMBERS.schema.id])
+    query = LeaseQuery("test", "consumers", "honest/one", 1, NUMBERS.schema.id)
     host.queue.join(query)
     leased = host.queue.lease(query)
     ack = SettleQuery(

@@ -54,7 +54,8 @@ DELAY_S_MAX: Final = 366 * 86_400.0
 SILENT_S: Final = 6.0
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
-_SchemaId = Annotated[bytes, msgspec.Meta(max_length=8)]
+#: A `Schema.description`.
+_Description = Annotated[bytes, msgspec.Meta(max_length=JOB_BYTES_MAX)]
 #: More than a queue can hold.
 _Tickets = Annotated[list[Count], msgspec.Meta(max_length=65_536)]
 
@@ -71,9 +72,10 @@ class LeaseQuery(MemberQuery, frozen=True):
     """`queue_lease`: join the group, show that the consumer is alive, and lease up to `count` jobs."""
 
     count: Annotated[int, msgspec.Meta(ge=0, le=JOBS_MAX)]
-    #: the schemas of jobs that the consumer can read, and that of its results if it has any
-    reads: Annotated[list[_SchemaId], msgspec.Meta(max_length=1024)]
-    results: _SchemaId = b""
+    #: the id of the schema in which the consumer expects jobs. It gets none from a host with another one
+    reads: Annotated[bytes, msgspec.Meta(max_length=8)]
+    #: the schema of its results, if it has any
+    results: _Description = b""
     #: of the queue that gave the following tickets
     incarnation: bytes = b""
     #: the leases that the consumer knows: of jobs that it has not handed to the user's code, and of those that it has
@@ -101,12 +103,13 @@ class Leased(Record, frozen=True):
 
     incarnation: bytes
     leases: list[JobLease]
-    #: their packed events, and the id of their schema
+    #: their packed events
     jobs: bytes
-    schema: bytes
     #: the tickets that it knew, but no longer holds
     ended: list[int]
-    #: why it gets no jobs from this host; empty if it does
+    #: the description of the schema of the jobs, if that is not the expected one
+    schema: bytes = b""
+    #: why the host does not take the consumer's results, so that it gets no jobs
     mismatch: str = ""
 
 
@@ -128,7 +131,7 @@ class SettleQuery(MemberQuery, frozen=True):
     number: Count
     outcomes: Annotated[list[Outcome], msgspec.Meta(max_length=JOBS_MAX)]
     #: the schema of the results
-    results: _SchemaId = b""
+    results: _Description = b""
 
 
 class Settled(Record, frozen=True):

@@ -22,7 +22,6 @@ from meshfold.mesh.protocol.queues import (
     LeaveQuery,
     MemberQuery,
 )
-from meshfold.mesh.work.queues.conversion import readable
 from meshfold.mesh.work.queues.host_client import HostClient
 from meshfold.mesh.work.queues.job import Job
 from meshfold.mesh.work.queues.leases import Leases
@@ -154,17 +153,16 @@ class QueueConsumer(Generic[T]):
         who = self._who
         while True:
             leased = await self._host.ask(QUEUE_LEASE, self._lease_query())
-            if leased.mismatch:
-                text = (
-                    f"a consumer waits for another version of {who.queue}, or of this node: {leased.mismatch}"
-                )
-                self._scope.report("schema", text)
-            else:
-                self._scope.clear("schema")
             with self._changed:
                 self._leases.give_back_overdue()
                 self._leases.update(leased)
             self._notify()
+            if mismatch := self._leases.mismatch:
+                text = f"a consumer waits for another version of {who.queue}, or of this node: {mismatch}"
+                self._scope.report("schema", text)
+                await asyncio.sleep(ALIVE_S)
+                continue
+            self._scope.clear("schema")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ALIVE_S):
                     while not self._wanted():
@@ -181,7 +179,7 @@ class QueueConsumer(Generic[T]):
             who.group,
             who.member,
             self._wanted(),
-            readable(settings.jobs),
+            self._leases.expected_id,
             settings.results_schema,
             self._leases.incarnation,
             waiting,

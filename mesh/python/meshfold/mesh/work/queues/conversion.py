@@ -6,28 +6,32 @@ from typing import Any
 
 from meshfold._native import with_payload
 from meshfold.core import Event, Route
-from meshfold.core.errors import DecodeError
+from meshfold.core.errors import DecodeError, SchemaMismatch
 from meshfold.mesh.protocol.queues import JOB_BYTES_MAX
 
-__all__ = ("converted", "readable")
+__all__ = ("converted", "obstacle")
 
 
-def readable(route: Route[Any]) -> list[bytes]:
-    """Return the ids of the schemas whose values a route can take."""
-    return [route.schema.id, *route.schema.upcasters]
+def obstacle(description: bytes, route: Route[Any]) -> str:
+    """Say why a route cannot take the values of a schema. Empty if it can."""
+    try:
+        route.schema.converter(description)
+    except SchemaMismatch as error:
+        return error.what
+    return ""
 
 
-def converted(job: Event[Any], schema_id: bytes, route: Route[Any]) -> Event[Any]:
+def converted(job: Event[Any], description: bytes, route: Route[Any]) -> Event[Any]:
     """Return a job with its payload in the schema of a route.
 
-    :param schema_id: the schema that the payload has now
-    :raises SchemaMismatch: if the route does not accept that schema
+    :param description: of the schema that the payload has now
+    :raises SchemaMismatch: if the route cannot read that schema
     :raises DecodeError: if this value cannot be converted
     """
     schema = route.schema
-    if schema_id == schema.id or job.payload is None:
+    if description == schema.description or job.payload is None:
         return job
-    payload = schema.upcast(schema_id, job.payload)
+    payload = schema.converter(description)(job.payload)
     if len(payload) > JOB_BYTES_MAX:
         raise DecodeError(
             f"as a {schema.name} v{schema.version}, the job has more than {JOB_BYTES_MAX} bytes",

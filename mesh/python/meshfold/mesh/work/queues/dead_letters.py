@@ -5,6 +5,8 @@ A letter keeps the schema that its job had, and is converted only when it is red
 
 from __future__ import annotations
 
+import hashlib
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -19,7 +21,9 @@ __all__ = ("DEAD_BYTES_MAX", "DeadLetters")
 DEAD_MAX: Final = 10_000
 DEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 _PREFIX: Final = "dead "
-_DECODER: Final = msgspec.msgpack.Decoder(tuple[DeadJob, bytes, bytes])
+_SCHEMA: Final = "schema "
+#: A letter, the name of the part that describes its schema, and its packed job.
+_DECODER: Final = msgspec.msgpack.Decoder(tuple[DeadJob, str, bytes])
 
 
 class DeadLetters:
@@ -27,30 +31,52 @@ class DeadLetters:
 
     def __init__(self, route: Route[Any], saved: Mapping[str, bytes]) -> None:
         self._route = route
-        self.parts = {name: saved[name] for name in sorted(saved) if name.startswith(_PREFIX)}
-        self._number = int(max(self.parts, default="0").removeprefix(_PREFIX))
-        self._size = sum(map(len, self.parts.values()))
+        self._letters = {name: saved[name] for name in sorted(saved) if name.startswith(_PREFIX)}
+        self._schemas = {name: data for name, data in saved.items() if name.startswith(_SCHEMA)}
+        self._uses = Counter(_DECODER.decode(data)[1] for data in self._letters.values())
+        self._number = int(max(self._letters, default="0").removeprefix(_PREFIX))
+        self._size = sum(map(len, self._letters.values()))
 
-    def add(self, job: Event[Any], schema_id: bytes, group: str, reason: str) -> int:
-        """Keep a job. Return how many older ones were dropped for it."""
+    def __len__(self) -> int:
+        return len(self._letters)
+
+    @property
+    def parts(self) -> dict[str, bytes]:
+        """The parts of the state."""
+        return self._letters | self._schemas
+
+    def add(self, job: Event[Any], description: bytes, group: str, reason: str) -> int:
+        """Keep a job with the description of its schema. Return how many older ones were dropped for it."""
+        schema = _SCHEMA + hashlib.sha256(description).hexdigest()[:16]
+        self._schemas[schema] = description
+        self._uses[schema] += 1
         self._number += 1
-        data = msgspec.msgpack.encode((DeadJob(job.id, group, reason), schema_id, pack_events([job])))
-        self.parts[f"{_PREFIX}{self._number:016}"] = data
+        data = msgspec.msgpack.encode((DeadJob(job.id, group, reason), schema, pack_events([job])))
+        self._letters[f"{_PREFIX}{self._number:016}"] = data
         self._size += len(data)
-        before = len(self.parts)
-        while len(self.parts) > DEAD_MAX or self._size > DEAD_BYTES_MAX:
-            self._size -= len(self.parts.pop(next(iter(self.parts))))
-        return before - len(self.parts)
+        before = len(self)
+        while len(self) > DEAD_MAX or self._size > DEAD_BYTES_MAX:
+            self._drop(next(iter(self._letters)))
+        return before - len(self)
 
     def newest(self, count: int) -> tuple[DeadJob, ...]:
         """Return the last letters."""
-        return tuple(_DECODER.decode(data)[0] for data in list(self.parts.values())[-count:])
+        return tuple(_DECODER.decode(data)[0] for data in list(self._letters.values())[-count:])
 
     def remove(self, taken: Callable[[DeadJob, Event[Any], bytes], bool]) -> int:
-        """Offer each job with the id of its schema to a function, and remove those that it takes. Return their number."""
-        before = len(self.parts)
-        for name, data in list(self.parts.items()):
-            letter, schema_id, packed = _DECODER.decode(data)
-            if taken(letter, unpack_events(self._route, packed)[0], schema_id):
-                self._size -= len(self.parts.pop(name))
-        return before - len(self.parts)
+        """Offer each job with the description of its schema to a function, and remove those that it takes. Return their number."""
+        before = len(self)
+        for name, data in list(self._letters.items()):
+            letter, schema, packed = _DECODER.decode(data)
+            if taken(letter, unpack_events(self._route, packed)[0], self._schemas[schema]):
+                self._drop(name)
+        return before - len(self)
+
+    def _drop(self, name: str) -> None:
+        data = self._letters.pop(name)
+        self._size -= len(data)
+        schema = _DECODER.decode(data)[1]
+        self._uses[schema] -= 1
+        if not self._uses[schema]:
+            del self._uses[schema]
+            del self._schemas[schema]

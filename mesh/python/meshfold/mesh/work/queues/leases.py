@@ -15,9 +15,10 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from meshfold._native import unpack_events
+from meshfold.core import Schema
 from meshfold.core.errors import DecodeError
 from meshfold.mesh.protocol.queues import SILENT_S, Leased, Outcome
-from meshfold.mesh.work.queues.conversion import converted
+from meshfold.mesh.work.queues.conversion import converted, obstacle
 from meshfold.mesh.work.queues.job import Job, Lease
 from meshfold.mesh.work.queues.settings import QueueSettings
 from meshfold.mesh.work.queues.settlements import Settlement, Settlements
@@ -63,6 +64,11 @@ class Leases(Generic[T]):
         self._on_started = on_started
         #: of the queue that gave the tickets
         self.incarnation = b""
+        #: the schema in which jobs are expected. This node can convert its values
+        self.expected_id = settings.jobs.schema.id
+        self._expected_description = settings.jobs.schema.description
+        #: why this consumer gets no jobs from the present host; empty if it does
+        self.mismatch = ""
         self._all: dict[int, Lease] = {}
         self._waiting: deque[_Waiting] = deque()
         self._running: dict[int, _Running] = {}
@@ -98,11 +104,16 @@ class Leases(Generic[T]):
             self._waiting = deque(waiting for waiting in self._waiting if not waiting.lease.lost)
         self.incarnation = leased.incarnation
         route = self._settings.jobs
+        unreadable = obstacle(leased.schema, route) if leased.schema else ""
+        if leased.schema and not unreadable:
+            self.expected_id = Schema.from_description(leased.schema).id
+            self._expected_description = leased.schema
+        self.mismatch = unreadable or leased.mismatch
         for event, given in zip(unpack_events(route, leased.jobs), leased.leases, strict=False):
             lease = Lease(self._settlements, leased.incarnation, given.ticket, given.attempt, event)
             self._all[given.ticket] = lease
             try:
-                lease.event = converted(event, leased.schema, route)
+                lease.event = converted(event, self._expected_description, route)
             except DecodeError as error:
                 lease.fail("poison", error.what)
             else:

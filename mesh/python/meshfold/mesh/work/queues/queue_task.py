@@ -39,7 +39,7 @@ from meshfold.mesh.protocol.queues import (
 from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.work.queues.answers import QueueAnswers
 from meshfold.mesh.work.queues.cancellations import Cancellations
-from meshfold.mesh.work.queues.conversion import converted, readable
+from meshfold.mesh.work.queues.conversion import converted, obstacle
 from meshfold.mesh.work.queues.dead_letters import DeadLetters
 from meshfold.mesh.work.queues.members import QueueMembers
 from meshfold.mesh.work.queues.settings import DELAYED_MAX, QueueSettings
@@ -98,7 +98,7 @@ class QueueTask(Task):
         for group in settings.groups:
             self._table.keep_group(group)
         self._members = QueueMembers(self._table, context.saved, self._now)
-        if context.saved and context.saved["schema"] != settings.jobs.schema.id:
+        if context.saved and context.saved["schema"] != settings.jobs.schema.description:
             self._convert(context.saved["schema"])
 
     @property
@@ -123,36 +123,35 @@ class QueueTask(Task):
         jobs = unpack_events(self.settings.jobs, self._batch)
         self._entering = jobs[len(jobs) - int(saved["entering"]) :]
 
-    def _convert(self, schema_id: bytes) -> None:
+    def _convert(self, description: bytes) -> None:
         """Bring the saved jobs to the schema of this node. One that cannot be converted becomes a dead letter.
 
-        :raises SchemaMismatch: if there are jobs, and this node does not accept their schema
+        :raises SchemaMismatch: if there are jobs, and this node cannot read their schema
         """
         route = self.settings.jobs
         table = self._table
-        if (table.depth or self._entering) and schema_id not in readable(route):
+        if (table.depth or self._entering) and (why := obstacle(description, route)):
             raise SchemaMismatch(
-                f"{self.settings.name} holds jobs of another schema than {route.schema.name} v{route.schema.version}",
+                f"{self.settings.name} holds jobs of another schema: {why}",
                 fix="accept that schema with `accepts`, or let the version that wrote them finish or purge them",
                 route=route.text,
                 expected=route.schema.name,
-                found=schema_id.hex(),
             )
         for arrival, job in table.jobs():
             try:
-                if (payload := converted(job, schema_id, route).payload) is not None:
+                if (payload := converted(job, description, route).payload) is not None:
                     table.replace_payload(arrival, payload)
             except DecodeError as error:
                 for group in table.remove(arrival):
-                    self._bury(job, group, error.what, schema_id)
+                    self._bury(job, group, error.what, description)
         self._members.forget_ended()
         entering: list[Event[Any]] = []
         for job in self._entering:
             try:
-                entering.append(converted(job, schema_id, route))
+                entering.append(converted(job, description, route))
             except DecodeError as error:
                 for group, *_ in table.groups():
-                    self._bury(job, group, error.what, schema_id)
+                    self._bury(job, group, error.what, description)
         self._set_entering(entering)
 
     def _set_entering(self, jobs: list[Event[Any]]) -> None:
@@ -170,7 +169,7 @@ class QueueTask(Task):
             self._blocks = {key: table.save_block(key[0]) for key in self._blocks}
         return {
             "progress": table.save_progress(),
-            "schema": self.settings.jobs.schema.id,
+            "schema": self.settings.jobs.schema.description,
             "stood still": b"%d" % self._stood_still,
             "batch": self._batch if self._entering else b"",
             "entering": b"%d" % len(self._entering),
@@ -238,7 +237,7 @@ class QueueTask(Task):
     def _bury(self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None) -> None:
         """Make a dead letter. If the job has another schema than the poison route, the copy there has no payload."""
         settings = self.settings
-        if dropped := self._dead.add(job, other_schema or settings.jobs.schema.id, group, reason):
+        if dropped := self._dead.add(job, other_schema or settings.jobs.schema.description, group, reason):
             self._counters["dead_dropped"] += dropped
         if settings.poison is not None:
             copy = job if other_schema is None else redact(job)
@@ -275,7 +274,11 @@ class QueueTask(Task):
         tickets = {row[0] for row in held}
         self._members.start(tickets.intersection(known, query.running))
         new = [row for row in held if row[0] not in known]
-        if mismatch := self._mismatch(query):
+        schema = self.settings.jobs.schema
+        results = self.settings.results
+        other_schema = b"" if query.reads == schema.id else schema.description
+        mismatch = obstacle(query.results, results) if query.results and results is not None else ""
+        if other_schema or mismatch:
             while new:
                 ticket = new.pop()[0]
                 table.release(ticket, 0, False, now)
@@ -287,19 +290,7 @@ class QueueTask(Task):
         while len(jobs := pack_events([row[3] for row in new])) > VALUE_BYTES_MAX:
             del new[len(new) // 2 :]
         leases = [JobLease(ticket, attempt, doubtful) for ticket, attempt, doubtful, _ in new]
-        return Leased(
-            incarnation, leases, jobs, self.settings.jobs.schema.id, sorted(known - tickets), mismatch
-        )
-
-    def _mismatch(self, query: LeaseQuery) -> str:
-        """Say why a consumer must wait for another version of the host, or of itself. Empty if it need not."""
-        jobs = self.settings.jobs.schema
-        results = self.settings.results
-        if jobs.id not in query.reads:
-            return f"its jobs are {jobs.name} v{jobs.version}, which this node does not accept"
-        if query.results and results is not None and query.results not in readable(results):
-            return f"its results are {results.schema.name} v{results.schema.version}, which does not accept those of this node"
-        return ""
+        return Leased(incarnation, leases, jobs, sorted(known - tickets), other_schema, mismatch)
 
     def settle(self, query: SettleQuery) -> Settled:
         """Apply outcomes, and publish their results.
@@ -353,7 +344,7 @@ class QueueTask(Task):
         else:
             self._table.nack(outcome.ticket, outcome.how == "retry", reason, now)
 
-    def _result(self, job: Event[Any], data: bytes, schema_id: bytes) -> Event[Any]:
+    def _result(self, job: Event[Any], data: bytes, description: bytes) -> Event[Any]:
         """Return the event for a result. This node signs it, so it checks the value itself.
 
         :raises SchemaMismatch: if the queue takes no results of that schema
@@ -364,7 +355,7 @@ class QueueTask(Task):
             raise SchemaMismatch(
                 f"{self.settings.name} has no route for results", route=self.settings.jobs.text
             )
-        payload = route.schema.upcast(schema_id, data)
+        payload = route.schema.converter(description)(data)
         route.schema.decode(payload)
         self._result_bytes += len(payload)
         return with_payload(job, route, payload)
@@ -382,12 +373,12 @@ class QueueTask(Task):
             name = self.settings.name
             raise WouldBlock(f"{name} holds more jobs than its capacity", route=name)
 
-        def taken(letter: DeadJob, job: Event[Any], schema_id: bytes) -> bool:
+        def taken(letter: DeadJob, job: Event[Any], description: bytes) -> bool:
             if jobs is not None and letter.job not in jobs:
                 return False
             try:
                 return self._table.redrive(
-                    letter.group, converted(job, schema_id, self.settings.jobs), self._now
+                    letter.group, converted(job, description, self.settings.jobs), self._now
                 )
             except (DecodeError, SchemaMismatch):
                 return False
@@ -439,7 +430,7 @@ class QueueTask(Task):
         self._bury_poisoned()
         removed = set[str]()
 
-        def taken(letter: DeadJob, job: Event[Any], schema_id: bytes) -> bool:
+        def taken(letter: DeadJob, job: Event[Any], description: bytes) -> bool:
             if chosen(letter.job):
                 removed.add(letter.job)
             return letter.job in removed
@@ -451,7 +442,7 @@ class QueueTask(Task):
         """Return the number of jobs, of dead letters and of consumers."""
         return {
             "jobs": self._table.depth,
-            "dead_letters": len(self._dead.parts),
+            "dead_letters": len(self._dead),
             "consumers": len(self._members),
         }
 
@@ -470,7 +461,7 @@ class QueueTask(Task):
             capacity=self.settings.descriptor.capacity,
             oldest_age=self._table.oldest_age(self._now) / 1e9,
             groups=groups,
-            dead=len(self._dead.parts),
+            dead=len(self._dead),
             dead_letters=self._dead.newest(DEAD_SHOWN_MAX),
             counters=dict(self._counters),
         )

@@ -112,7 +112,7 @@ class QueueServer:
         leased = task.lease(query)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(POLL_S):
-                while query.count and not leased.leases:
+                while query.count and not leased.leases and not leased.schema:
                     await task.changed.wait()
                     term.step()
                     leased = task.lease(query)

@@ -109,8 +109,8 @@ class QueueSettings:
 
     @property
     def results_schema(self) -> bytes:
-        """The id of the schema of the results; empty if there are none."""
-        return b"" if self.results is None else self.results.schema.id
+        """The description of the schema of the results; empty if there are none."""
+        return b"" if self.results is None else self.results.schema.description
 
     def table(self) -> JobTable:
         """Return an empty mailbox."""
