@@ -134,7 +134,7 @@ class Leases(Generic[T]):
                 return None
             self._waiting.popleft()
             if first.start is None or first.start.counted:
-                job = Job[T](lease, self._settings.results)
+                job: Job[T] = Job(lease, self._settings.results)
                 self._running[lease.ticket] = _Running(weakref.ref(job), now_s)
                 self._taken_s = now_s
                 return job
