@@ -12,7 +12,7 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from time import monotonic
 from typing import TypeVar
@@ -279,3 +279,23 @@ def test_a_kill_releases_a_database_and_rolls_its_transaction_back() -> None:
             assert database.execute("SELECT n FROM t").fetchall() == [(1,)]
 
     run(work)
+
+
+def test_the_end_cleans_up_the_tasks_of_an_event_loop_that_is_blocked() -> None:
+    cleaned_up = []
+
+    async def block() -> None:
+        try:
+            for _ in range(1000):
+                with suppress(BaseException):
+                    time.sleep(3600)  # noqa: ASYNC251 - it is to block
+            await asyncio.Event().wait()
+        finally:
+            cleaned_up.append(asyncio.get_running_loop().is_running())
+
+    async def work(simulation: Simulation) -> None:
+        start(simulation, "blocked", lambda: asyncio.run(block()))
+        await asyncio.sleep(1)
+
+    run(work)
+    assert cleaned_up == [True]

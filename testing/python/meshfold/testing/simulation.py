@@ -54,7 +54,6 @@ class Simulation:
         self._random_state = random.Random(f"{seed} module").getstate()
         self._loop = EventLoop(Process(self.add_machine("test")))
         self._has_begun = False
-        self._is_ending = False
 
     def add_machine(self, name: str) -> Machine:
         """Connect a new machine to the network."""
@@ -119,7 +118,7 @@ class Simulation:
         random.setstate(outer_state)
 
     def _on_failure(self, who: str, text: str) -> None:
-        if not self._is_ending:
+        if not self.scheduler.is_ending:
             self.timeline.add_failure(who, text)
 
     async def report_dead_tasks(self) -> None:
@@ -135,9 +134,9 @@ class Simulation:
 
         Tasks are cancelled, so their `finally` blocks run now. That includes the tasks of processes that were killed.
         """
-        if self._is_ending:
+        if self.scheduler.is_ending:
             return
-        self._is_ending = True
+        self.scheduler.is_ending = True
         logging_was = logging.getLogger().manager.disable
         logging.disable()
         try:
@@ -159,6 +158,10 @@ class Simulation:
                 break
             for task in tasks:
                 task.cancel()
+            # A function that blocks its event loop would keep all tasks there from ending.
+            for sleeper in list(scheduler.sleepers):
+                if isinstance(sleeper.blocks, EventLoop):
+                    sleeper.end()
             self._run_a_moment()
             scheduler.now_ns += nanoseconds(END_JUMP_S)
         scheduler.ends_sleepers = True

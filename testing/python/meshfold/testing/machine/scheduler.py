@@ -103,7 +103,10 @@ class Sleeper(Runner):
     def __init__(self, process: Process) -> None:
         super().__init__(process)
         self.was_woken = False
+        #: whose turn the waiting thread was running
+        self.blocks = current.runner
         self._is_over = False
+        self._is_ended = False
         self._gate = _closed_gate()
 
     def wake(self) -> None:
@@ -118,6 +121,11 @@ class Sleeper(Runner):
             self._is_over = True
             self.process.scheduler.make_ready(self)
 
+    def end(self) -> None:
+        """Make the wait raise `Ended`, unless it is over."""
+        self._is_ended = not self._is_over
+        self.time_out()
+
     def sleep(self, seconds: float | None = None) -> bool:
         """Let the others run until `wake`, for at most so many seconds. Return whether it was woken.
 
@@ -130,7 +138,7 @@ class Sleeper(Runner):
         self.wait_for_turn()
         if timer is not None:
             timer.cancel()
-        if scheduler.ends_sleepers and not self.was_woken:
+        if self._is_ended or (scheduler.ends_sleepers and not self.was_woken):
             raise Ended
         return self.was_woken
 
@@ -154,6 +162,8 @@ class Scheduler:
         self.turns = 0
         #: an ordered set of the waits that are not over
         self.sleepers: dict[Sleeper, None] = {}
+        #: whether the test is over. Then `time.sleep` raises `Ended`
+        self.is_ending = False
         #: whether a wait that is not woken raises `Ended`
         self.ends_sleepers = False
         #: the variables with which each thread begins

@@ -32,7 +32,7 @@ from meshfold.security import fork
 from meshfold.testing.machine import disk, threads
 from meshfold.testing.machine.event_loop import EventLoop
 from meshfold.testing.machine.process import Process
-from meshfold.testing.machine.scheduler import Sleeper, current
+from meshfold.testing.machine.scheduler import Ended, Sleeper, current
 
 __all__ = ("simulated_system",)
 
@@ -57,6 +57,8 @@ def _clock_ns(process: Process, clock: int) -> int:
 def _sleep(process: Process, seconds: float) -> None:
     if seconds < 0:
         raise ValueError("sleep length must be non-negative")
+    if process.scheduler.is_ending:
+        raise Ended
     Sleeper(process).sleep(seconds)
 
 
