@@ -250,3 +250,13 @@ async def test_mistakes_are_named(mesh: SimulatedMesh, sensor: mf.Node) -> None:
         await mesh.start("Truck 7")
     with pytest.raises(TimeoutError, match="still None after 2 simulated seconds"):
         await mesh.until(lambda: None, within="2s")
+
+
+async def test_a_clone_is_the_same_member_on_another_machine(mesh: SimulatedMesh) -> None:
+    await mesh.start("sensor")
+    await mesh.stop("sensor")
+    mesh.clone("sensor", "copy")
+    original, copy = await mesh.start("sensor", "copy")
+    assert (copy.name, copy.id) == (original.name, original.id)
+    await mesh.advance("5s")
+    assert "two copies" in " ".join((await mesh.status()).problems)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import shlex
+import shutil
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
@@ -281,6 +282,19 @@ class SimulatedMesh:
     def folder(self, who: Who) -> Path:
         """Return the state folder of a node. Copy it while the node is stopped, to make an image or to restore one."""
         return self._node_program(who).folder
+
+    def clone(self, who: Who, machine: str) -> None:
+        """Copy the folder of a stopped node to a new machine, with the same app. Both are the same member of the mesh.
+
+        :param machine: the name by which `start`, `launch` and the faults know the copy
+        :raises WiringError: if the node runs, or the name is taken
+        """
+        original = self._node_program(who)
+        _check_stopped(original)
+        copy = self._add_node(machine)
+        copy.name = original.name
+        copy.app = original.app
+        shutil.copytree(original.folder, copy.folder)
 
     # Time
 
