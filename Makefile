@@ -16,7 +16,7 @@ help:
 	echo 'make up ARGS="..."    run a complete encrypted mesh on this machine (ARGS are those of "meshfold up")'
 	echo 'make test             run the Rust and Python tests'
 	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, namespaces, a container, a browser'
-	echo 'make soak             run chaos, kills and fuzzing, and the tests that start dozens of processes'
+	echo 'make soak             run chaos, kills, the life test and fuzzing, and the tests that start dozens of processes'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
 	echo 'make lint             check format, lints and generated lists; takes seconds, and builds nothing'
 	echo 'make check            the same, and Clippy, types and layers'
@@ -50,6 +50,8 @@ soak: bootstrap
 	$(BIN)/python tools/chaos.py --minutes 5 --seed 1
 	echo 'soak: two minutes of chaos for durable routes'
 	$(BIN)/python tools/chaos.py --workload durable --servers 1 --minutes 2 --seed 5457
+	echo 'soak: twenty minutes of the life test'
+	$(BIN)/python -m testing.tests.life --seed 1000 --minutes 20
 	echo 'soak: fuzzing'
 	$(BIN)/python tools/fuzz.py --quick
 

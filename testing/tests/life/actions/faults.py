@@ -1,0 +1,122 @@
+"""Faults of the network, of processes, of disks, of clocks and of the broker."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Literal
+
+from testing.tests.life.actions.durations import a_moment, a_while, until_it_shows
+from testing.tests.life.model.violation import RECORD_S
+from testing.tests.life.plant import BROKER, OTHER_SITE, Plant
+
+
+def _any_node(plant: Plant, dice: Random) -> str:
+    # Workers are drawn twice as often: most can go wrong there.
+    return dice.choice([*plant.voters, *plant.apps, *plant.workers])
+
+
+async def cut(plant: Plant, dice: Random) -> None:
+    name = _any_node(plant, dice)
+    with plant.trouble("cut", shows=name), plant.mesh.cut(name):
+        await a_while(plant, dice)
+
+
+async def cut_one_way(plant: Plant, dice: Random) -> None:
+    name = _any_node(plant, dice)
+    directions: tuple[Literal["in", "out"], ...] = ("in", "out")
+    with plant.trouble("cut one way", shows=name), plant.mesh.cut(name, direction=dice.choice(directions)):
+        await a_while(plant, dice)
+
+
+async def cut_most_voters(plant: Plant, dice: Random) -> None:
+    with plant.trouble("cut most voters", shows=""), plant.mesh.cut(*dice.sample(plant.voters, 2)):
+        await a_while(plant, dice)
+
+
+async def cut_between_sites(plant: Plant, dice: Random) -> None:
+    with plant.trouble("cut between sites"), plant.mesh.cut(dice.choice(("relay", f"link-{OTHER_SITE}"))):
+        await a_while(plant, dice)
+
+
+async def kill_link(plant: Plant, dice: Random) -> None:
+    async with plant.switched_off(f"link-{OTHER_SITE}", kill=True):
+        await a_moment(plant, dice)
+
+
+async def delay(plant: Plant, dice: Random) -> None:
+    with plant.trouble("delay"), plant.mesh.delay(_any_node(plant, dice), dice.choice((0.05, 0.3, 1.5))):
+        await a_while(plant, dice)
+
+
+async def bandwidth(plant: Plant, dice: Random) -> None:
+    with (
+        plant.trouble("bandwidth"),
+        plant.mesh.bandwidth(_any_node(plant, dice), dice.choice((2000, 20_000))),
+    ):
+        await a_while(plant, dice)
+
+
+async def kill(plant: Plant, dice: Random) -> None:
+    name = _any_node(plant, dice)
+    async with plant.switched_off(name, kill=True):
+        with plant.trouble("kill", shows=name):
+            await a_while(plant, dice)
+
+
+async def restart(plant: Plant, dice: Random) -> None:
+    async with plant.switched_off(_any_node(plant, dice)):
+        await a_moment(plant, dice)
+
+
+async def power_failure(plant: Plant, dice: Random) -> None:
+    async with plant.switched_off(BROKER, *plant.voters, *plant.apps, kill=True):
+        await a_moment(plant, dice)
+
+
+async def pause(plant: Plant, dice: Random) -> None:
+    name = _any_node(plant, dice)
+    async with plant.claim(name):
+        with plant.trouble("pause", shows=name, halts=(name,)), plant.mesh.pause(name):
+            await a_while(plant, dice)
+
+
+async def fill_disk(plant: Plant, dice: Random) -> None:
+    name = _any_node(plant, dice)
+    with plant.trouble("full disk", shows=name, halts=(name,), may_end=(name,)), plant.mesh.fill_disk(name):
+        await a_while(plant, dice)
+
+
+async def set_clock(plant: Plant, dice: Random) -> None:
+    name = dice.choice(plant.apps)
+    with (
+        plant.trouble("wrong clock", shows=name),
+        plant.mesh.set_clock(name, dice.choice(("-2d", "-10m", "+30s", "+1h"))),
+    ):
+        await a_while(plant, dice)
+
+
+async def restart_broker(plant: Plant, dice: Random) -> None:
+    async with plant.switched_off(BROKER, kill=dice.random() < 0.5):
+        with plant.trouble("no broker", shows=""):
+            await a_while(plant, dice)
+
+
+async def wipe_broker(plant: Plant, dice: Random) -> None:
+    async with plant.claim(BROKER):
+        with plant.trouble("wiped broker"):
+            plant.history.store_wiped_at.append(plant.mesh.elapsed_s)
+            plant.mesh.wipe_broker()
+
+
+async def boot_without_network(plant: Plant, dice: Random) -> None:
+    name = dice.choice(plant.gateways)
+    with plant.trouble("cut", shows=name), plant.mesh.cut(name):
+        await plant.restart(name)
+        await until_it_shows(plant)
+        await plant.mesh.advance(RECORD_S)
+
+
+async def start_without_broker(plant: Plant, dice: Random) -> None:
+    async with plant.switched_off(BROKER):
+        await plant.restart(dice.choice(plant.gateways))
+        await plant.mesh.advance(RECORD_S + 5)

@@ -1,0 +1,108 @@
+"""New versions, rollbacks, two versions side by side, and changed schemas."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+from testing.tests.life.actions.durations import a_moment
+from testing.tests.life.actions.handlers import burst
+from testing.tests.life.gateway import TICK_S
+from testing.tests.life.model.history import QUEUE
+from testing.tests.life.plant import OFFICE, Plant
+from testing.tests.life.readers import head_office
+from testing.tests.life.records import Version
+from testing.tests.life.worker import LEASE_S
+
+
+def _other_revision(plant: Plant, name: str) -> int:
+    return 3 - plant.world.releases[name].revision
+
+
+async def new_version(plant: Plant, dice: Random) -> None:
+    """The workers get another function, one after the other."""
+    revision = _other_revision(plant, plant.workers[0])
+    for name in plant.workers:
+        await plant.deploy(name, revision=revision)
+        await a_moment(plant, dice)
+
+
+async def rollback(plant: Plant, dice: Random) -> None:
+    revision = _other_revision(plant, plant.workers[0])
+    await plant.deploy(*plant.workers, revision=revision)
+    await a_moment(plant, dice)
+    await plant.deploy(*plant.workers, revision=3 - revision)
+
+
+async def two_versions_side_by_side(plant: Plant, dice: Random) -> None:
+    """Only one worker is upgraded, and it stays so."""
+    name = dice.choice(plant.workers)
+    await plant.deploy(name, revision=_other_revision(plant, name))
+
+
+async def rollback_of_a_new_output(plant: Plant, dice: Random) -> None:
+    await burst(plant, dice, 5)
+    for has_alarms in (False, True):
+        await plant.deploy(*plant.workers, has_alarms=has_alarms)
+        await plant.catch_up()
+
+
+async def new_input(plant: Plant, dice: Random) -> None:
+    await plant.deploy(*plant.workers, totals_join=True)
+
+
+async def new_partition_key(plant: Plant, dice: Random) -> None:
+    """The new version may be refused, so it is rolled back."""
+    await burst(plant, dice, 20)
+    with plant.trouble("another key"):
+        await plant.deploy(*plant.workers, key_prefix="kiln ")
+        await burst(plant, dice, 20)
+        await plant.mesh.advance(LEASE_S)
+        await plant.deploy(*plant.workers, key_prefix="")
+
+
+async def _upgrade_schema(plant: Plant, schema: Version) -> None:
+    """Upgrade all readers at once, and then the producers."""
+    plant.release = replace(plant.release, schema=schema)
+    await plant.deploy(OFFICE, *plant.workers, schema=schema)
+    if plant.other_site is not None:
+        plant.install("head-office", schema=schema)
+        await plant.other_site.restart("head-office", partial(head_office, plant.world, plant.mesh.name))
+    await plant.deploy(*plant.gateways, schema=schema)
+
+
+async def new_field(plant: Plant, dice: Random) -> None:
+    if plant.release.schema == "first":
+        await _upgrade_schema(plant, "noted")
+
+
+async def new_field_worker_by_worker(plant: Plant, dice: Random) -> None:
+    """The first new worker runs beside an old one for a good while."""
+    await plant.deploy(plant.workers[0], schema="noted")
+    await plant.recover()
+    await plant.mesh.advance(LEASE_S)
+    await _upgrade_schema(plant, "noted")
+
+
+async def new_field_at_a_producer_first(plant: Plant, dice: Random) -> None:
+    """A gateway is upgraded before the readers, and rolled back."""
+    name = dice.choice(plant.gateways)
+    with plant.trouble("newer producer"):
+        await plant.deploy(name, schema="noted")
+        await plant.mesh.advance(2 * TICK_S)
+        await plant.deploy(name, schema=plant.release.schema)
+        await plant.restart(OFFICE)
+
+
+async def new_unit(plant: Plant, dice: Random) -> None:
+    await burst(plant, dice, 20)
+    await _upgrade_schema(plant, "kilograms")
+
+
+async def new_unit_while_jobs_wait(plant: Plant, dice: Random) -> None:
+    service = plant.world.services[QUEUE]
+    with plant.trouble("slow jobs"):
+        service.delay_s = 2.0
+        await new_unit(plant, dice)
+        service.delay_s = 0.0

@@ -1,0 +1,104 @@
+"""The app of a gateway: it publishes what its sensor weighs. The first one also has the device with the setpoint."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Final, Literal
+
+from meshfold.consensus import Fence
+from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.errors import MeshfoldError
+from meshfold.mesh import Bridge, Node
+
+from testing.tests.life.model.history import Reading, Written
+from testing.tests.life.records import READINGS, SETPOINT, Setpoint, reading_of
+from testing.tests.life.world import CONTROL, KILNS, POLL_S, World
+
+DEVICE_AT: Final = "gw-1"
+#: Seconds between two readings.
+TICK_S: Final = 2.0
+KEEP_BYTES: Final = 16 << 20
+#: A consumer may refuse a reading with a larger photo.
+PHOTO_BYTES_MAX: Final = 200_000
+
+
+class Gateway:
+    """:param name: that of its machine, which a copy of a node does not share with the original"""
+
+    def __init__(self, world: World, name: str, folder: Path, node: Node) -> None:
+        self._world = world
+        self._name = name
+        self._folder = folder
+        self._node = node
+        self._release = world.releases[name]
+        self._route = READINGS[self._release.schema]
+        self._published: list[Reading] = []
+        self._more = {"queued": asyncio.Event(), "durable": asyncio.Event()}
+
+    async def run(self, stop: asyncio.Event) -> None:
+        bridge = self._node.share(
+            self._route,
+            contract="at_least_once",
+            keep=self._release.keep,
+            keep_bytes=KEEP_BYTES,
+            keep_events=self._release.keep_events,
+        )
+        if self._name == DEVICE_AT and CONTROL in self._world.layout.parts:
+            self._node.graph.writes.bind(SETPOINT).device(self._apply)
+            self._node.share(SETPOINT.request, fence=Fence(self._folder / "fence", election=CONTROL))
+        await first_of(
+            stop.wait(), self._weigh(), self._confirm(bridge, "queued"), self._confirm(bridge, "durable")
+        )
+
+    def _apply(self, setpoint: Setpoint) -> Setpoint:
+        world = self._world
+        world.history.writes.append(Written(world.now(), setpoint.writer, setpoint.token, setpoint.request))
+        return setpoint
+
+    async def _weigh(self) -> None:
+        world = self._world
+        while True:
+            sensor = world.history.sensors.get(self._name)
+            if sensor is not None and world.now() < sensor.end:
+                for photo_bytes in [*world.bursts.pop(self._name, ()), 0]:
+                    self._publish(photo_bytes)
+            await asyncio.sleep(TICK_S)
+
+    def _publish(self, photo_bytes: int) -> None:
+        world = self._world
+        number = len(world.history.readings) + 1
+        reading = Reading(
+            world.now(),
+            self._name,
+            world.random.choice(KILNS),
+            world.random.randint(1, 999),
+            usable=photo_bytes <= PHOTO_BYTES_MAX,
+        )
+        world.history.readings[number] = reading
+        photo = world.random.randbytes(photo_bytes // 2).hex()
+        record = reading_of(self._release.schema, number, reading.kiln, reading.grams, photo)
+        event = self._node.graph.publish(self._route, record, key=reading.kiln)
+        world.numbers[event.id] = number
+        self._published.append(reading)
+        for more in self._more.values():
+            more.set()
+
+    async def _confirm(self, bridge: Bridge, level: Literal["queued", "durable"]) -> None:
+        confirmed = 0
+        while True:
+            await self._more[level].wait()
+            self._more[level].clear()
+            waiting = self._published[confirmed:]
+            try:
+                await bridge.reached(level, None)
+            except MeshfoldError:
+                self._more[level].set()
+                await asyncio.sleep(POLL_S)
+                continue
+            confirmed += len(waiting)
+            for reading in waiting:
+                if reading.queued_at is None:
+                    reading.queued_at = self._world.now()
+                if level == "durable":
+                    reading.durable_at = self._world.now()

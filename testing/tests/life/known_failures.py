@@ -1,0 +1,211 @@
+"""The faults of Meshfold that the life test finds, and that are not mended yet.
+
+A test runs each entry, and fails unless the model reports its violation. Random seeds leave these actions out. To mend a fault,
+delete its entry: from then on its action is drawn like all others.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from testing.tests.life.actions.table import ACTIONS, Action
+from testing.tests.life.model.history import QUEUE, TABLE, TOTALS
+from testing.tests.life.model.violation import Violation
+from testing.tests.life.plan import Plan, plan_of
+from testing.tests.life.world import Layout, only
+
+
+@dataclass(frozen=True)
+class KnownFailure:
+    name: str
+    fault: str
+    action: str
+    #: the name of the violation that it must cause, and words from its detail
+    violation: str
+    says: str = ""
+    seed: int = 1
+    #: a smaller plant than the action's own, to save time
+    layout: Layout | None = None
+
+    @property
+    def plan(self) -> Plan:
+        return plan_of(self.seed, [ACTIONS[self.action]], self.layout)
+
+    def is_among(self, violations: list[Violation]) -> bool:
+        return any(
+            violation.name == self.violation and self.says in violation.detail for violation in violations
+        )
+
+
+_LIST: Final = (
+    # Handlers, backlogs and bad events
+    KnownFailure(
+        "handler_is_not_tried_again",
+        "An event for which the observer of a named reader raised comes again only after a restart.",
+        "handler_raises",
+        "not handled: table",
+        layout=only(TABLE),
+    ),
+    KnownFailure(
+        "backlog_with_slow_function",
+        "A whole batch is one step. If that takes longer than the lease, every term begins at the same place.",
+        "backlog_for_a_slow_function",
+        "not handled: summaries",
+    ),
+    KnownFailure(
+        "stateless_work_fails_after_pause",
+        "One commit gets the outputs of a whole backlog, exceeds `state_bytes`, and the work fails for good.",
+        "backlog_of_large_results",
+        "not handled: summaries",
+    ),
+    KnownFailure(
+        "one_large_event_ends_work",
+        "An event that is larger than `state_bytes` stops a singleton for good.",
+        "event_too_large_for_a_state",
+        "not handled: summaries",
+    ),
+    KnownFailure(
+        "one_foreign_event_ends_queue",
+        "One stored event of another schema stops a queue for good, and every other reader of the route.",
+        "foreign_event",
+        "not handled: queue",
+        layout=only(QUEUE),
+    ),
+    KnownFailure(
+        "expired_runs_are_not_counted",
+        "Events that expire at the beginning of a producer's run are in no counter.",
+        "events_of_a_new_run_expire",
+        "loss not counted: table",
+    ),
+    KnownFailure(
+        "second_producer_shrinks_retention",
+        "The last `share` sets the retention, so a script deletes events that their producer keeps for ever.",
+        "second_producer_keeps_less",
+        "lost for a wrong reason: table",
+    ),
+    KnownFailure(
+        "position_grows_with_restarts",
+        "The position of a reader keeps an entry for each run of a producer.",
+        "producer_restarts_for_ever",
+        "keeps growing: table notes of office",
+    ),
+    # Versions and schemas
+    KnownFailure(
+        "outputs_after_rollback",
+        "After a rollback, an output begins at number 1 again, so readers drop its events as duplicates.",
+        "rollback_of_a_new_output",
+        "not handled: alarms",
+    ),
+    KnownFailure(
+        "added_input_has_no_history",
+        "A new input of a work begins at the position of the old ones, so the table of its join is empty.",
+        "new_input",
+        "wrong join: totals",
+        layout=only(TOTALS),
+    ),
+    KnownFailure(
+        "changed_partition_key",
+        "Another key is accepted, and the totals of the keys that move begin at 0 again.",
+        "new_partition_key",
+        "wrong result: totals",
+        layout=only(TOTALS),
+    ),
+    KnownFailure(
+        "window_after_schema_upgrade",
+        "The values in a saved window are read with the new schema, without conversion.",
+        "new_unit",
+        "wrong result: summaries",
+    ),
+    KnownFailure(
+        "reader_after_a_rollback",
+        "A named reader stops for good at the first event with a newer schema.",
+        "new_field_at_a_producer_first",
+        "not handled: table",
+    ),
+    # Keys and members
+    KnownFailure(
+        "reader_away_over_a_rotation",
+        "With the grants of its invitation, a named reader that was off during a key rotation never goes on.",
+        "rotate_keys_while_a_reader_is_off",
+        "not handled: table",
+    ),
+    KnownFailure(
+        "queue_after_unrelated_node_left",
+        "After any node was retired, a worker that was off cannot read the state of its own queue.",
+        "retire_a_node_while_workers_are_off",
+        "not handled: queue",
+    ),
+    KnownFailure(
+        "restored_from_an_old_image",
+        "A gateway that is restored from an image counts as a clone of its dead self.",
+        "restore_an_old_image",
+        "status not clean: status",
+        says="two copies",
+    ),
+    KnownFailure(
+        "refused_clone_still_stores",
+        "A copy of a node that the operator has refused goes on writing durable routes.",
+        "clone_is_refused",
+        "published without a right: copy-1",
+    ),
+    # Recording
+    KnownFailure(
+        "boot_without_network",
+        "A gateway that starts without a network does not start its app.",
+        "boot_without_network",
+        "not recorded: gw-1",
+        layout=only(TABLE),
+    ),
+    KnownFailure(
+        "producer_starts_without_broker",
+        "A gateway that starts while the broker is down stores nothing.",
+        "start_without_broker",
+        "not recorded: gw-1",
+        layout=only(TABLE),
+    ),
+    KnownFailure(
+        "long_outage_waits_on_disk",
+        "An hour after it last heard a voter, a gateway stops writing to its own disk.",
+        "long_outage",
+        "not recorded: gw-1",
+    ),
+    KnownFailure(
+        "boot_in_1970",
+        "A gateway whose clock is far behind refuses its new login, and does not start.",
+        "boot_in_1970",
+        "not recorded: gw-1",
+    ),
+    # Months
+    KnownFailure(
+        "long_outage_after_a_weekend_off",
+        "A node that began with its narrow login does not connect again after a later login has ended.",
+        "outage_after_a_weekend_off",
+        "not working again: gw-1",
+    ),
+    KnownFailure(
+        "ended_grants_are_kept",
+        "Renewal adds grants, and nothing removes those that have ended.",
+        "months_pass_with_an_operator",
+        "keeps growing: list of grants",
+    ),
+    KnownFailure(
+        "unattended_for_a_year",
+        "Without an operator, the mesh stops when the issuer's certificate ends.",
+        "months_pass_unattended",
+        "not working again: gw-1",
+    ),
+    KnownFailure(
+        "back_from_the_cupboard",
+        "A node whose identity ends while it is switched off cannot come back.",
+        "sleep_for_half_a_year_later",
+        "not working again: gw-1",
+    ),
+)
+KNOWN_FAILURES: Final = {failure.name: failure for failure in _LIST}
+
+
+def remaining_actions() -> list[Action]:
+    """Return the actions that are not known to fail."""
+    failing = {failure.action for failure in _LIST}
+    return [action for action in ACTIONS.values() if action.name not in failing]

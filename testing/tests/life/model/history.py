@@ -1,0 +1,204 @@
+"""`History`: what was seen in one life of the plant, as plain data. It is all that the model gets.
+
+Times are simulated seconds since the start. A *reading* is an event that a gateway publishes, and is known by its number. A
+*consumer* is a part of the plant that has to handle every reading.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple
+
+# The consumers.
+TABLE: Final = "table"
+SUMMARIES: Final = "summaries"
+ALARMS: Final = "alarms"
+TOTALS: Final = "totals"
+QUEUE: Final = "queue"
+SITE: Final = "site"
+
+#: Stands for every node in `Trouble.halts`.
+EVERYONE: Final = "*"
+
+Right = Literal["read", "publish", "write", "lead"]
+
+
+@dataclass
+class Reading:
+    """A published reading, and when its gateway was told that it is on its disk, and at the broker."""
+
+    at: float
+    gateway: str
+    kiln: str
+    grams: int
+    #: False if a consumer may refuse it, as one that is too large
+    usable: bool = True
+    queued_at: float | None = None
+    durable_at: float | None = None
+
+
+@dataclass
+class Limit:
+    """A published value for the right side of the join. Each is higher than the one before."""
+
+    at: float
+    grams: int
+    durable_at: float | None = None
+
+
+class Handled(NamedTuple):
+    """A row was written for a reading, or a result for it has arrived."""
+
+    at: float
+    consumer: str
+    reading: int
+    grams: int
+    #: who numbered the event, and its number. A repeated delivery has the same two
+    source: str = ""
+    seq: int = 0
+    #: the limit that it was joined with: 0 if there was none, and None if the program has no join
+    limit: int | None = None
+    #: of the program that computed it
+    revision: int = 1
+    has_alarms: bool = False
+
+
+class Failed(NamedTuple):
+    """The plant's own code raised for a reading."""
+
+    at: float
+    consumer: str
+    reading: int
+
+
+class DeadLetter(NamedTuple):
+    at: float
+    consumer: str
+    reading: int
+    reason: str
+
+
+class RightChanged(NamedTuple):
+    """A node has got a right, or lost it."""
+
+    at: float
+    node: str
+    right: Right
+    held: bool
+
+
+class Read(NamedTuple):
+    """A node has seen the value of a reading."""
+
+    at: float
+    node: str
+    reading: int
+
+
+class Led(NamedTuple):
+    """A node was told that its lease is valid."""
+
+    at: float
+    node: str
+    token: int
+
+
+class Written(NamedTuple):
+    """The device has applied a setpoint."""
+
+    at: float
+    node: str
+    token: int
+    request: int
+
+
+@dataclass
+class Period:
+    begin: float
+    end: float = math.inf
+
+
+@dataclass(kw_only=True)
+class Trouble(Period):
+    """A time in which the plant was disturbed on purpose."""
+
+    name: str
+    #: a word that `status` must say if the trouble lasts. Empty: any problem will do. None: it need not show
+    shows: str | None = None
+    #: the gateways that cannot record meanwhile
+    halts: tuple[str, ...] = ()
+    #: the nodes that have said that they leave, so that nobody misses them
+    leaves: tuple[str, ...] = ()
+    #: the nodes that cannot go on or start meanwhile, and may end with an error
+    may_end: tuple[str, ...] = ()
+
+
+class StatusSeen(NamedTuple):
+    """What `meshfold status` said. If it gave no answer, the only problem is its error."""
+
+    asked_at: float
+    at: float
+    problems: tuple[str, ...]
+    answered: bool = True
+
+
+class Crash(NamedTuple):
+    """An error that no action has asked for: a task died, an app raised, or an event is unexplained."""
+
+    at: float
+    node: str
+    text: str
+
+
+@dataclass
+class History:
+    #: the time up to which it was recorded
+    now: float = 0.0
+
+    # What the plant has promised.
+    consumers: tuple[str, ...] = ()
+    has_setpoint: bool = False
+    keep_s: float = math.inf
+    keep_events: int | None = None
+    #: when the sensor of each gateway had something to record
+    sensors: dict[str, Period] = field(default_factory=dict)
+
+    # What was done to it.
+    troubles: list[Trouble] = field(default_factory=list)
+    rights: list[RightChanged] = field(default_factory=list)
+    store_wiped_at: list[float] = field(default_factory=list)
+    #: by gateway, when its outbox was lost for good
+    outbox_lost_at: dict[str, float] = field(default_factory=dict)
+
+    # What it did.
+    readings: dict[int, Reading] = field(default_factory=dict)
+    limits: list[Limit] = field(default_factory=list)
+    handled: list[Handled] = field(default_factory=list)
+    failed: list[Failed] = field(default_factory=list)
+    dead_letters: list[DeadLetter] = field(default_factory=list)
+    #: by consumer and the counter's own name: how many readings it counts as lost, by reason
+    losses: dict[tuple[str, str], dict[str, int]] = field(default_factory=dict)
+    reads: list[Read] = field(default_factory=list)
+    leads: list[Led] = field(default_factory=list)
+    writes: list[Written] = field(default_factory=list)
+    statuses: list[StatusSeen] = field(default_factory=list)
+    crashes: list[Crash] = field(default_factory=list)
+    #: by what was repeated: the sizes of files, tables and lists after each repetition
+    sizes: dict[str, list[dict[str, int]]] = field(default_factory=dict)
+
+    @property
+    def calm_since(self) -> float:
+        """When the last trouble ended."""
+        return max((trouble.end for trouble in self.troubles), default=0.0)
+
+    def deadline(self, begin: float, calm_s: float) -> float:
+        """Return the first time after `begin` at which there has been no trouble for `calm_s` seconds."""
+        for trouble in sorted(self.troubles, key=lambda trouble: trouble.begin):
+            if trouble.begin < begin + calm_s:
+                begin = max(begin, trouble.end)
+        return begin + calm_s
+
+    def counted(self, consumer: str, reason: str) -> int:
+        """Return how many losses a consumer has counted for a reason."""
+        return sum(counts.get(reason, 0) for (name, _), counts in self.losses.items() if name == consumer)

@@ -1,0 +1,22 @@
+"""The model: judges a `History` by five properties. It imports nothing of Meshfold, and knows no action."""
+
+from __future__ import annotations
+
+from testing.tests.life.model.delivery import check_delivery
+from testing.tests.life.model.history import History
+from testing.tests.life.model.recovery import check_recovery
+from testing.tests.life.model.results import check_results
+from testing.tests.life.model.rights import check_rights
+from testing.tests.life.model.status import check_status
+from testing.tests.life.model.violation import Violation
+
+CHECKS = (check_delivery, check_results, check_rights, check_status, check_recovery)
+
+
+def judge(history: History) -> list[Violation]:
+    """Return the first violation of each name."""
+    violations: dict[str, Violation] = {}
+    for check in CHECKS:
+        for violation in check(history):
+            violations.setdefault(violation.name, violation)
+    return list(violations.values())

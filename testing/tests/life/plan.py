@@ -1,0 +1,70 @@
+"""`Plan`: which actions happen in one life, drawn from its seed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from random import Random
+from typing import Final
+
+from testing.tests.life.actions.table import Action
+from testing.tests.life.model.history import QUEUE, SITE, SUMMARIES, TABLE, TOTALS
+from testing.tests.life.world import CONTROL, Layout
+
+#: The shares of lives with the whole plant, with three voters beyond those, and with a second site. The others get what their
+#: actions need and one or two more parts, so they take half the time, and their faults meet these parts more often.
+WHOLE: Final = 0.2
+WITH_VOTERS: Final = 0.15
+WITH_SITE: Final = 0.1
+_WORKS: Final = (SUMMARIES, TOTALS, QUEUE, CONTROL)
+
+
+@dataclass(frozen=True)
+class Plan:
+    """:param rounds: the actions of a round overlap. The plant has to recover before the next round"""
+
+    seed: int
+    layout: Layout
+    rounds: tuple[tuple[Action, ...], ...]
+
+    def __str__(self) -> str:
+        rounds = ", then ".join(" + ".join(action.name for action in actions) for actions in self.rounds)
+        return f"{rounds} [{self.layout.voters} voting; {', '.join(self.layout.parts)}]"
+
+
+def plan_of(seed: int, actions: Sequence[Action], layout: Layout | None = None) -> Plan:
+    """Return the plan in which these actions overlap.
+
+    :param layout: None: that of the first action, or else one that is drawn
+    """
+    return Plan(seed, layout or actions[0].layout or _draw_layout(seed, actions), (tuple(actions),))
+
+
+def draw_plan(seed: int, actions: Sequence[Action]) -> Plan:
+    dice = Random(f"plan {seed}")
+    first = _draw(dice, actions)
+    if first.layout is not None:
+        return plan_of(seed, [first])
+    overlapping = [action for action in actions if action.layout is None and not action.alone]
+    if first.alone:
+        rounds: list[tuple[Action, ...]] = [(first,), (_draw(dice, overlapping),)]
+        dice.shuffle(rounds)
+    else:
+        others = [action for action in overlapping if action is not first]
+        rounds = [(first, *dict.fromkeys(_draw(dice, others) for _ in range(dice.randint(1, 3))))]
+    return Plan(seed, _draw_layout(seed, [action for drawn in rounds for action in drawn]), tuple(rounds))
+
+
+def _draw(dice: Random, actions: Sequence[Action]) -> Action:
+    return dice.choices(actions, [action.weight for action in actions])[0]
+
+
+def _draw_layout(seed: int, actions: Sequence[Action]) -> Layout:
+    dice = Random(f"layout {seed}")
+    is_whole = dice.random() < WHOLE
+    parts = [part for action in actions for part in action.needs]
+    parts += (TABLE, *_WORKS) if is_whole else (dice.choice(_WORKS), dice.choice((TABLE, TABLE, *_WORKS)))
+    if dice.random() < WITH_SITE:
+        parts.append(SITE)
+    has_voters = is_whole or dice.random() < WITH_VOTERS or any(action.needs_voters for action in actions)
+    return Layout(tuple(sorted(set(parts))), voters=3 if has_voters else 1)

@@ -1,0 +1,309 @@
+"""`Plant`: a simulated mesh with the plant's apps, and what its operator and its machines do.
+
+A node is *switched on* or *off*. One that is on is started again when its process ends, as systemd would do. An action *claims*
+the node whose process it stops or pauses, so that no other one does so meanwhile. It declares each *trouble* that it causes:
+the model excuses nothing else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from meshfold.mesh import Node
+from meshfold.testing import CommandFailed, SimulatedMesh
+
+from testing.tests.life.gateway import Gateway
+from testing.tests.life.model.history import (
+    EVERYONE,
+    QUEUE,
+    SITE,
+    DeadLetter,
+    Period,
+    Right,
+    RightChanged,
+    StatusSeen,
+    Trouble,
+)
+from testing.tests.life.model.recovery import behind
+from testing.tests.life.model.violation import CATCH_UP_S, CLEAR_S
+from testing.tests.life.readers import head_office, office, visitor
+from testing.tests.life.records import LINE, READINGS, SETPOINT
+from testing.tests.life.sizes import measure
+from testing.tests.life.worker import Worker
+from testing.tests.life.world import CONTROL, Layout, World
+
+App = Callable[[Node, asyncio.Event], Awaitable[None]]
+
+BROKER: Final = "broker"
+OFFICE: Final = "office"
+OTHER_SITE: Final = "bergen"
+#: Seconds after which a process that has ended is started again.
+RESPAWN_S: Final = 2.0
+#: Seconds between two looks at the plant while it recovers.
+LOOK_S: Final = 1.0
+STATUS_S: Final = 3.0
+
+
+def voters_of(layout: Layout) -> tuple[str, ...]:
+    return tuple(f"v{number + 1}" for number in range(layout.voters))
+
+
+class Stuck(Exception):
+    """The plant has not recovered in time, so its life ends here. The model says what is wrong."""
+
+
+class Plant:
+    def __init__(self, mesh: SimulatedMesh, layout: Layout) -> None:
+        self.mesh = mesh
+        self.world = World(layout, random.Random(f"world {mesh.seed}"), lambda: mesh.elapsed_s)
+        self.history = self.world.history
+        self.history.consumers = tuple(part for part in layout.parts if part != CONTROL)
+        self.history.has_setpoint = CONTROL in layout.parts
+        self.history.keep_s = float("inf") if layout.release.keep == "forever" else 7 * 86400.0
+        self.history.keep_events = layout.release.keep_events
+        self.voters = voters_of(layout)
+        self.workers = [f"worker-{number + 1}" for number in range(layout.workers)]
+        self.gateways: list[str] = []
+        #: the software that a new node gets
+        self.release = layout.release
+        self.other_site: SimulatedMesh | None = None
+        #: the ids of the operator's grants to write the setpoint, by worker
+        self.write_grants: dict[str, str] = {}
+        self._switched_on: dict[str, None] = dict.fromkeys(self.voters)
+        self._claimed: set[str] = set()
+        self._names = 0
+
+    @property
+    def apps(self) -> list[str]:
+        """The nodes with the plant's software."""
+        return [*self.gateways, *self.workers, OFFICE]
+
+    # Building
+
+    async def build(self) -> None:
+        """Set the plant up as the guides say, and start it."""
+        layout = self.world.layout
+        apps: dict[str, App] = {
+            OFFICE: partial(office, self.world),
+            **dict.fromkeys(self.workers, self._worker),
+        }
+        await self._join(apps, ("read", "lead"), owners=(LINE, "work"))
+        await self.issue_grants()
+        await self.add_gateways(layout.gateways)
+        if SITE in layout.parts:
+            await self._add_site()
+        await self.recover()
+
+    async def _join(self, apps: dict[str, App], rights: Sequence[Right], owners: Sequence[str] = ()) -> None:
+        for name in apps:
+            self.world.releases[name] = self.release
+            for right in rights:
+                self.note_right(name, right, held=True)
+        await self.mesh.start(*apps.items(), owners=owners)
+        self._switched_on |= dict.fromkeys(apps)
+
+    async def add_gateways(self, count: int) -> list[str]:
+        names = [f"gw-{len(self.history.sensors) + number + 1}" for number in range(count)]
+        for name in names:
+            self.history.sensors[name] = Period(self.mesh.elapsed_s)
+        await self._join({name: self.gateway_app(name) for name in names}, ("publish",), owners=(LINE,))
+        self.gateways += names
+        return names
+
+    async def add_visitor(self) -> str:
+        name = self.new_name("visitor")
+        await self._join({name: partial(visitor, self.world)}, ("read",))
+        return name
+
+    def new_name(self, kind: str) -> str:
+        self._names += 1
+        return f"{kind}-{self._names}"
+
+    def gateway_app(self, name: str) -> App:
+        async def gateway(node: Node, stop: asyncio.Event) -> None:
+            await Gateway(self.world, name, self.mesh.folder(name), node).run(stop)
+
+        return gateway
+
+    async def _worker(self, node: Node, stop: asyncio.Event) -> None:
+        await Worker(self.world, node).run(stop)
+
+    async def _add_site(self) -> None:
+        self.other_site = await self.mesh.add_site(OTHER_SITE)
+        await self.mesh.link(self.other_site, routes=[READINGS["first"].text])
+        self.world.releases["head-office"] = self.release
+        self.note_right("head-office", "read", held=True)
+        await self.other_site.start(("head-office", partial(head_office, self.world, self.mesh.name)))
+
+    # The operator
+
+    async def issue_grants(self) -> None:
+        """Issue the grants that nobody renews."""
+        layout = self.world.layout
+        for name in (OFFICE, *self.workers) if layout.replay_grants else ():
+            await self.mesh.command(
+                f"grant issue {name} '>' --action REPLAY_READ --caveat epochs=0..4294967295 --for 80d"
+            )
+        for name in self.workers if CONTROL in layout.parts else ():
+            await self.let_write(name)
+
+    async def let_write(self, name: str) -> None:
+        self.note_right(name, "write", held=True)
+        issued = await self.mesh.command(
+            f"grant issue {name} {SETPOINT.request.address} --action WRITE_REQUEST --for 80d --json"
+        )
+        self.write_grants[name] = issued.json["id"]
+
+    async def retire(self, name: str) -> None:
+        """End a membership. The node's process goes on, if it can."""
+        self._switched_on.pop(name, None)
+        await self.mesh.command(f"node retire {name}")
+        for right in ("read", "publish", "write", "lead"):
+            self.note_right(name, right, held=False)
+
+    def note_right(self, name: str, right: Right, *, held: bool) -> None:
+        self.history.rights.append(RightChanged(self.mesh.elapsed_s, name, right, held))
+
+    def install(self, *names: str, **changes: Any) -> None:
+        """Change the software of some nodes. It runs from their next start."""
+        for name in names:
+            self.world.releases[name] = replace(self.world.releases[name], **changes)
+
+    async def deploy(self, *names: str, **changes: Any) -> None:
+        """Stop some nodes, and start them with changed software."""
+        async with self.switched_off(*names):
+            self.install(*names, **changes)
+
+    # Machines
+
+    @contextlib.contextmanager
+    def trouble(
+        self,
+        name: str,
+        *,
+        shows: str | None = None,
+        halts: tuple[str, ...] = (),
+        leaves: tuple[str, ...] = (),
+        may_end: tuple[str, ...] = (),
+    ) -> Iterator[None]:
+        """Declare that the plant is disturbed while a block runs. See `Trouble` for the parameters."""
+        trouble = Trouble(
+            self.mesh.elapsed_s, name=name, shows=shows, halts=halts, leaves=leaves, may_end=may_end
+        )
+        self.history.troubles.append(trouble)
+        try:
+            yield
+        finally:
+            trouble.end = self.mesh.elapsed_s
+
+    @contextlib.asynccontextmanager
+    async def claim(self, *names: str) -> AsyncIterator[None]:
+        await self.mesh.until(lambda: self._claimed.isdisjoint(names), within="10m")
+        self._claimed.update(names)
+        try:
+            yield
+        finally:
+            self._claimed.difference_update(names)
+
+    @contextlib.asynccontextmanager
+    async def switched_off(self, *names: str, kill: bool = False) -> AsyncIterator[None]:
+        """Stop or kill some processes, and start them after the block."""
+        async with self.claim(*names):
+            with self.trouble("switched off", halts=names, leaves=() if kill else names):
+                for name in names:
+                    if kill:
+                        self.mesh.kill(name)
+                    else:
+                        await self.mesh.stop(name)
+                yield
+                for name in names:
+                    self.mesh.launch(name)
+
+    async def restart(self, *names: str, kill: bool = False) -> None:
+        async with self.switched_off(*names, kill=kill):
+            pass
+
+    async def supervise(self) -> None:
+        """Start the processes again that have ended by themselves."""
+        while True:
+            await asyncio.sleep(RESPAWN_S)
+            for name in self._switched_on:
+                if name not in self._claimed and not self.mesh.is_running(name):
+                    self.mesh.note(f"{name} has ended, and is started again")
+                    self.mesh.launch(name)
+
+    async def skip(self, duration: str) -> None:
+        with self.trouble(f"{duration} pass", halts=(EVERYONE,)):
+            await self.mesh.skip(duration)
+
+    # Looking
+
+    async def look_at_status(self) -> bool:
+        """Run `meshfold status`, and return whether it is clean."""
+        asked_at = self.mesh.elapsed_s
+        try:
+            status = await self.mesh.status()
+        except CommandFailed as error:
+            seen = StatusSeen(asked_at, self.mesh.elapsed_s, (str(error),), answered=False)
+        else:
+            seen = StatusSeen(asked_at, self.mesh.elapsed_s, (*status.problems, *status.silent))
+        self.history.statuses.append(seen)
+        self.mesh.note(f"status: {' | '.join(seen.problems) or 'clean'}")
+        return not seen.problems
+
+    async def look_at_dead_letters(self) -> None:
+        if QUEUE not in self.history.consumers:
+            return
+        shown = await self.mesh.command(f"queue show {QUEUE} --json", check=False)
+        for letter in shown.json["dead_letters"] if shown.code == 0 else ():
+            number = self.world.numbers[letter["job"]]
+            self.history.dead_letters.append(DeadLetter(self.mesh.elapsed_s, QUEUE, number, letter["reason"]))
+
+    async def measure(self, repeated: str, *, quiet: bool = False) -> None:
+        """Note the sizes after one repetition of something. See `sizes.measure` for `quiet`."""
+        sizes = await measure(self.mesh, [*self.voters, *self.apps], quiet=quiet)
+        self.history.sizes.setdefault(repeated, []).append(sizes)
+
+    async def catch_up(self) -> None:
+        """Wait until all parts work and have caught up.
+
+        :raises Stuck: if that takes longer than the model allows
+        """
+        begun = self.mesh.elapsed_s
+        looks = 0
+        while parts := self._behind():
+            if self.mesh.elapsed_s > max(begun, self.history.calm_since) + CATCH_UP_S + 5:
+                raise Stuck(f"behind: {', '.join(parts)}")
+            looks += 1
+            if QUEUE in parts and looks % 10 == 0:
+                await self.look_at_dead_letters()
+            await self.mesh.advance(LOOK_S)
+
+    async def recover(self) -> None:
+        """Wait until the plant has caught up, and `status` is clean.
+
+        :raises Stuck: if that takes longer than the model allows
+        """
+        try:
+            await self.catch_up()
+        except Stuck:
+            await self.look_at_status()
+            raise
+        pause_s = STATUS_S
+        while not await self.look_at_status():
+            if self.history.statuses[-1].asked_at > self.history.calm_since + CLEAR_S:
+                raise Stuck("status is not clean")
+            await self.mesh.advance(
+                min(pause_s, max(LOOK_S, self.history.calm_since + CLEAR_S - self.mesh.elapsed_s))
+            )
+            pause_s *= 2
+
+    def _behind(self) -> list[str]:
+        self.history.now = self.mesh.elapsed_s
+        return behind(self.history)

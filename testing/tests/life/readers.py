@@ -1,0 +1,113 @@
+"""The apps that read: the office, which writes the table and collects all results, the other site, and a visitor."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import Any
+
+from meshfold.core import Event
+from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.errors import MeshfoldError
+from meshfold.mesh import Bridge, Node
+
+from testing.tests.life import records
+from testing.tests.life.gateway import KEEP_BYTES
+from testing.tests.life.model.history import (
+    ALARMS,
+    QUEUE,
+    SITE,
+    SUMMARIES,
+    TABLE,
+    TOTALS,
+    Handled,
+    Limit,
+    Read,
+)
+from testing.tests.life.records import LIMITS, READINGS, Reading, Result, results_of
+from testing.tests.life.world import POLL_S, World
+
+
+async def office(world: World, node: Node, stop: asyncio.Event) -> None:
+    parts = world.layout.parts
+    loops = []
+    for consumer in (SUMMARIES, ALARMS, TOTALS, QUEUE):
+        if consumer in parts:
+            node.graph.observe(results_of(consumer), partial(_note_result, world, consumer))
+            node.read(results_of(consumer), name=consumer)
+    if TABLE in parts:
+        loops.append(_write_rows(world, node, TABLE, None))
+    if SUMMARIES in parts or TOTALS in parts:
+        loops.append(_publish_limits(world, node))
+    await first_of(stop.wait(), *loops)
+
+
+async def head_office(world: World, site: str, node: Node, stop: asyncio.Event) -> None:
+    """Read the readings of the plant at the other site."""
+    await first_of(stop.wait(), _write_rows(world, node, SITE, site))
+
+
+async def visitor(world: World, node: Node, stop: asyncio.Event) -> None:
+    """Look at the readings, for as long as that works."""
+
+    def look(event: Event[Reading]) -> None:
+        world.history.reads.append(Read(world.now(), node.name, event.value.number))
+
+    readings = READINGS[world.releases[node.name].schema]
+    node.graph.observe(readings, look)
+    node.read(readings, since="last")
+    await stop.wait()
+
+
+def _note_result(world: World, consumer: str, event: Event[Result]) -> None:
+    result = event.value
+    world.history.handled.append(
+        Handled(
+            world.now(),
+            consumer,
+            result.reading,
+            result.grams,
+            _source_of(event),
+            event.seq,
+            result.limit,
+            result.revision,
+            result.has_alarms,
+        )
+    )
+
+
+def _source_of(event: Event[Any]) -> str:
+    return f"{event.producer!r} {event.incarnation!r}"
+
+
+async def _write_rows(world: World, node: Node, consumer: str, site: str | None) -> None:
+    async def insert(event: Event[Reading]) -> None:
+        reading = event.value
+        world.history.reads.append(Read(world.now(), node.name, reading.number))
+        await world.call_service(consumer, reading.number)
+        world.history.handled.append(Handled(world.now(), consumer, reading.number, reading.grams))
+
+    readings = READINGS[world.releases[node.name].schema]
+    node.graph.observe(readings, insert)
+    bridge = node.read(readings, name=consumer, site=site)
+    try:
+        while True:
+            await asyncio.sleep(POLL_S)
+            world.history.losses[consumer, node.incarnation] = bridge.counters["dropped"]
+    finally:
+        world.history.losses[consumer, node.incarnation] = bridge.counters["dropped"]
+
+
+async def _publish_limits(world: World, node: Node) -> None:
+    bridge: Bridge = node.share(LIMITS, contract="at_least_once", keep="forever", keep_bytes=KEEP_BYTES)
+    limits = world.history.limits
+    while True:
+        if len(limits) < world.limits:
+            limit = Limit(world.now(), 100 * (len(limits) + 1))
+            limits.append(limit)
+            node.graph.publish(LIMITS, records.Limit(limit.grams))
+            with contextlib.suppress(MeshfoldError):
+                await bridge.reached("durable")
+                limit.durable_at = world.now()
+        await asyncio.sleep(POLL_S)

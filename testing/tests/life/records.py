@@ -1,0 +1,99 @@
+"""The records of the plant, in their versions, and its routes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final, Literal
+
+from meshfold.core import Route, Schema, WriteBinding, route
+
+#: The owner of the plant's routes.
+LINE: Final = "line"
+
+Version = Literal["first", "noted", "kilograms"]
+
+
+@dataclass
+class Reading:
+    """The first version. Its weight is in grams."""
+
+    number: int
+    kiln: str
+    weight: float
+    photo: str
+
+    @property
+    def grams(self) -> int:
+        return round(self.weight)
+
+
+@dataclass
+class NotedReading(Reading):
+    """Has one more field, with a default."""
+
+    note: str = ""
+
+
+@dataclass
+class KilogramReading(NotedReading):
+    """Has the same fields, with another meaning."""
+
+    @property
+    def grams(self) -> int:
+        return round(self.weight * 1000)
+
+
+@dataclass
+class Limit:
+    grams: int
+
+
+@dataclass
+class Result:
+    """What a work has made of one reading."""
+
+    reading: int
+    grams: int
+    limit: int | None = None
+    revision: int = 1
+    has_alarms: bool = False
+    label: str = ""
+
+
+@dataclass
+class Setpoint:
+    writer: str
+    token: int
+    request: int
+
+
+def _in_kilograms(old: NotedReading) -> KilogramReading:
+    return KilogramReading(old.number, old.kiln, old.weight / 1000, old.photo, old.note)
+
+
+_FIRST: Final = Schema.of(Reading, name="reading")
+_NOTED: Final = Schema.of(NotedReading, name="reading", version=2).accepts(_FIRST)
+_KILOGRAMS: Final = Schema.of(KilogramReading, name="reading", version=3).accepts(_NOTED, _in_kilograms)
+_RESULT: Final = Schema.of(Result, name="result")
+
+READINGS: Final[dict[Version, Route[Any]]] = {
+    "first": route(LINE, "kiln", "reading", schema=_FIRST),
+    "noted": route(LINE, "kiln", "reading", schema=_NOTED),
+    "kilograms": route(LINE, "kiln", "reading", schema=_KILOGRAMS),
+}
+#: The same address, as a script with a mistake declares it.
+FOREIGN_READINGS: Final = route(LINE, "kiln", "reading", schema=Schema.float())
+LIMITS: Final = route(LINE, "kiln", "limit", schema=Schema.of(Limit, name="limit"))
+SETPOINT: Final = WriteBinding.logical(LINE, "kiln", "setpoint", schema=Schema.of(Setpoint, name="setpoint"))
+UNJOINED: Final = route(LINE, "results", "unjoined", layer="internal", schema=_RESULT)
+
+
+def results_of(consumer: str) -> Route[Result]:
+    return route(LINE, "results", consumer, schema=_RESULT)
+
+
+def reading_of(version: Version, number: int, kiln: str, grams: int, photo: str) -> Reading:
+    if version == "first":
+        return Reading(number, kiln, float(grams), photo)
+    noted = NotedReading(number, kiln, float(grams), photo, "checked")
+    return noted if version == "noted" else _in_kilograms(noted)

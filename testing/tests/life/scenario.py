@@ -1,0 +1,102 @@
+"""`live`: runs one life of the plant, and has the model judge it."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+from typing import Final
+
+from meshfold.core.concurrency.tasks import all_of, first_of
+from meshfold.testing import SimulatedMesh, simulate
+
+from testing.tests.life.actions.table import Action
+from testing.tests.life.model.history import Crash
+from testing.tests.life.model.judge import judge
+from testing.tests.life.model.recovery import REPETITIONS
+from testing.tests.life.model.violation import Violation
+from testing.tests.life.plan import Plan
+from testing.tests.life.plant import Plant, Stuck, voters_of
+
+#: The actions of a round begin within so many seconds.
+OVERLAP_S: Final = 4.0
+#: Seconds between two measures of a quiet plant.
+QUIET_S: Final = 1.0
+#: The error that the plant's own handlers raise on purpose.
+OWN_ERROR: Final = "the database is down"
+
+
+@dataclass(frozen=True)
+class Outcome:
+    seed: int
+    actions: str
+    violations: list[Violation]
+    timeline: list[str]
+    digest: str
+    readings: int
+    simulated_s: float
+    processor_s: float
+
+
+def live(plan: Plan) -> Outcome:
+    layout = plan.layout
+    return simulate(
+        partial(_live, plan, time.process_time()),
+        seed=plan.seed,
+        voters=voters_of(layout),
+        grace=layout.grace,
+    )
+
+
+async def _live(plan: Plan, begun_s: float, mesh: SimulatedMesh) -> Outcome:
+    mesh.allow_failures(OWN_ERROR)
+    plant = Plant(mesh, plan.layout)
+    ended_early: list[Violation] = []
+    try:
+        await first_of(_play(plan, plant), plant.supervise())
+    except Stuck as error:
+        mesh.note(str(error))
+        ended_early.append(Violation("stuck", "plant", str(error)))
+    except Exception as error:  # noqa: BLE001 - reported with the seed and the timeline
+        ended_early.append(Violation("action failed", type(error).__name__, str(error)))
+    history = plant.history
+    history.now = mesh.elapsed_s
+    await mesh.check_accounting()
+    history.crashes += [Crash(failure.at_s, failure.who, failure.text) for failure in mesh.failures]
+    # The model judges them.
+    mesh.allow_failures()
+    return Outcome(
+        plan.seed,
+        str(plan),
+        [*judge(history), *ended_early],
+        mesh.timeline.lines(),
+        mesh.timeline.digest(),
+        len(history.readings),
+        mesh.elapsed_s,
+        time.process_time() - begun_s,
+    )
+
+
+async def _play(plan: Plan, plant: Plant) -> None:
+    await plant.build()
+    for number, actions in enumerate(plan.rounds):
+        await all_of(
+            _act(plant, action, Random(f"{plan.seed} {number} {action.name}"), len(actions) > 1)
+            for action in actions
+        )
+        await plant.recover()
+    for sensor in plant.history.sensors.values():
+        sensor.end = min(sensor.end, plant.mesh.elapsed_s)
+    await plant.catch_up()
+    for repetition in range(REPETITIONS + 1):
+        await plant.mesh.advance(QUIET_S if repetition else 0)
+        await plant.measure("quiet seconds", quiet=True)
+    await plant.recover()
+
+
+async def _act(plant: Plant, action: Action, dice: Random, overlaps: bool) -> None:
+    await plant.mesh.advance(dice.uniform(0, OVERLAP_S if overlaps else 1))
+    plant.mesh.note(f"{action.name} begins")
+    await action.run(plant, dice)
+    plant.mesh.note(f"{action.name} ends")

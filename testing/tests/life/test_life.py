@@ -1,0 +1,72 @@
+"""Lives of the plant with fixed seeds. A seed always gives the same life, so these tests never fail by chance."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from testing.tests.life.actions.table import ACTIONS
+from testing.tests.life.known_failures import KNOWN_FAILURES, remaining_actions
+from testing.tests.life.life import Life
+
+ROOT: Final = Path(__file__).parents[3]
+#: With the known failures, these take about three minutes of one core.
+QUICK_SEEDS: Final = range(1, 4)
+SLOW_SEEDS: Final = range(4, 19)
+REPEATED_SEEDS: Final = "4..6"
+
+
+def check(life: Life) -> None:
+    outcome = life.run()
+    if not life.as_expected(outcome):
+        pytest.fail(life.report(outcome), pytrace=False)
+
+
+def digests(seeds: str, hash_seed: int) -> list[str]:
+    command = [sys.executable, "-m", "testing.tests.life", "--seeds", seeds, "--json"]
+    environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    assert done.stdout, done.stderr
+    return [life["digest"] for life in json.loads(done.stdout)["lives"]]
+
+
+@pytest.mark.parametrize(
+    "seed", [*QUICK_SEEDS, *(pytest.param(seed, marks=pytest.mark.slow) for seed in SLOW_SEEDS)]
+)
+def test_the_plant_keeps_its_promises(seed: int) -> None:
+    check(Life(seed))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", KNOWN_FAILURES)
+def test_a_known_failure_still_fails_in_its_way(name: str) -> None:
+    check(Life(known=name))
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(REPEATED_SEEDS, marks=pytest.mark.slow),
+        pytest.param("1..20", marks=[pytest.mark.soak, pytest.mark.timeout(1200)]),
+    ],
+)
+def test_a_seed_gives_the_same_life_in_another_process(seeds: str) -> None:
+    first = digests(seeds, hash_seed=1)
+    assert digests(seeds, hash_seed=2) == first
+    assert len(set(first)) == len(first) > 1
+
+
+def drawn_actions(*, all_actions: bool) -> set[str]:
+    plans = [Life(seed, all_actions).plan for seed in range(3000)]
+    return {action.name for plan in plans for actions in plan.rounds for action in actions}
+
+
+def test_seeds_draw_every_action_that_is_not_known_to_fail() -> None:
+    assert drawn_actions(all_actions=False) == {action.name for action in remaining_actions()}
+    assert drawn_actions(all_actions=True) == set(ACTIONS)

@@ -1,0 +1,157 @@
+"""Each check of the model can fail: a right history passes, and each way of spoiling it gives its violation."""
+
+from __future__ import annotations
+
+import ast
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from testing.tests.life.model.history import (
+    QUEUE,
+    SUMMARIES,
+    TABLE,
+    TOTALS,
+    Crash,
+    DeadLetter,
+    Failed,
+    Handled,
+    History,
+    Led,
+    Limit,
+    Period,
+    Read,
+    Reading,
+    RightChanged,
+    StatusSeen,
+    Trouble,
+    Written,
+)
+from testing.tests.life.model.judge import judge
+
+WEIGHTS = (1, 2, 4, 8)
+EXPECTED = {TABLE: WEIGHTS, QUEUE: WEIGHTS, SUMMARIES: (1, 3, 7, 14), TOTALS: (1, 3, 7, 15)}
+
+
+def right_history() -> History:
+    """Four readings, at 10, 20, 30 and 40 s. The gateway is cut off from 12 to 28 s."""
+    history = History(now=200.0, consumers=tuple(EXPECTED), has_setpoint=True, sensors={"gw": Period(0, 41)})
+    history.limits = [Limit(1, 100, 2), Limit(25, 200, 26)]
+    for number, grams in enumerate(WEIGHTS, 1):
+        at = 10.0 * number
+        history.readings[number] = Reading(at, "gw", "north", grams, queued_at=at, durable_at=at)
+        for consumer, results in EXPECTED.items():
+            limit = (100 if at < 25 else 200) if consumer == SUMMARIES else None
+            history.handled.append(
+                Handled(at + 1, consumer, number, results[number - 1], "work", number, limit)
+            )
+    history.rights = [RightChanged(0, "gw", "publish", True), RightChanged(0, "office", "read", True)]
+    for node in ("a", "b"):
+        history.rights += [RightChanged(0, node, "lead", True), RightChanged(0, node, "write", True)]
+    history.reads = [Read(41, "office", 4)]
+    history.leads = [Led(5, "a", 1), Led(35, "b", 2)]
+    history.writes = [Written(5, "a", 1, 1), Written(35, "b", 2, 2)]
+    history.troubles = [Trouble(12, 28, name="cut", shows="gw")]
+    history.statuses = [StatusSeen(5, 6, ()), StatusSeen(25, 26, ("gw is silent",)), StatusSeen(80, 81, ())]
+    history.sizes = {"days": [{"files": size} for size in (1, 2, 3, 3)]}
+    return history
+
+
+def change(history: History, consumer: str, number: int, /, **fields: object) -> None:
+    history.handled = [
+        row._replace(**fields) if (row.consumer, row.reading) == (consumer, number) else row  # type: ignore[arg-type] # any field
+        for row in history.handled
+    ]
+
+
+def lose(history: History, consumer: str = TABLE, **counts: int) -> None:
+    history.handled = [row for row in history.handled if (row.consumer, row.reading) != (consumer, 1)]
+    history.losses[consumer, "run"] = counts
+
+
+def expire(history: History, **counts: int) -> None:
+    history.keep_events = 3
+    lose(history, TABLE, **counts)
+
+
+def bury(history: History) -> None:
+    lose(history, QUEUE)
+    history.dead_letters.append(DeadLetter(15, QUEUE, 1, "lease expired"))
+
+
+def swap(history: History) -> None:
+    change(history, TOTALS, 1, seq=2, grams=3)
+    change(history, TOTALS, 2, seq=1, grams=2)
+
+
+def revoke(history: History, change: RightChanged) -> None:
+    history.rights.append(change)
+
+
+SPOILERS: dict[str, Callable[[History], object]] = {
+    "not handled: table": lose,
+    "loss not counted: table": expire,
+    "lost for a wrong reason: table": lambda history: lose(history, expired=1),
+    "handled late: table": lambda history: change(history, TABLE, 1, at=74),
+    "healthy dead letter: queue": bury,
+    "not recorded: gw": lambda history: history.sensors.update(gw=Period(0, 90)),
+    "invented: table": lambda history: history.handled.append(Handled(50, TABLE, 9, 1)),
+    "wrong result: summaries": lambda history: change(history, SUMMARIES, 4, grams=15),
+    "wrong result: totals": lambda history: change(history, TOTALS, 4, grams=8),
+    "wrong join: summaries": lambda history: change(history, SUMMARIES, 4, limit=100),
+    "two results: queue": lambda history: history.handled.append(Handled(50, QUEUE, 4, 8, "work", 5)),
+    "out of order: totals": swap,
+    "read without a right: office": lambda history: revoke(
+        history, RightChanged(30, "office", "read", False)
+    ),
+    "published without a right: gw": lambda history: revoke(
+        history, RightChanged(30, "gw", "publish", False)
+    ),
+    "wrote without a right: b": lambda history: revoke(history, RightChanged(30, "b", "write", False)),
+    "led without a right: b": lambda history: revoke(history, RightChanged(30, "b", "lead", False)),
+    "two leaders: setpoint": lambda history: history.leads.append(Led(36, "a", 1)),
+    "a former leader wrote: setpoint": lambda history: history.writes.append(Written(36, "a", 1, 3)),
+    "written twice: setpoint": lambda history: history.writes.append(Written(36, "b", 2, 2)),
+    "not in status: cut": lambda history: history.statuses.append(StatusSeen(26, 27, ("something else",))),
+    "status not clean: status": lambda history: history.statuses.append(
+        StatusSeen(74, 75, ("gw is silent",))
+    ),
+    "crash: plant": lambda history: history.crashes.append(Crash(50, "gw", "a task died")),
+    "not working again: setpoint": lambda history: history.writes.pop(),
+    "keeps growing: files": lambda history: history.sizes["days"][-1].update(files=4),
+}
+
+
+def test_a_right_history_has_no_violation() -> None:
+    assert judge(right_history()) == []
+
+
+@pytest.mark.parametrize("name", SPOILERS)
+def test_a_spoilt_history_has_its_violation(name: str) -> None:
+    history = right_history()
+    SPOILERS[name](history)
+    assert [violation.name for violation in judge(history)] == [name]
+
+
+def test_a_counted_expiry_a_failed_job_and_a_repeated_delivery_are_right() -> None:
+    history = right_history()
+    expire(history, expired=1)
+    bury(history)
+    history.failed.append(Failed(11, QUEUE, 1))
+    history.handled.append(history.handled[-1]._replace(at=50))
+    assert judge(history) == []
+
+
+def test_the_model_imports_only_itself_and_the_standard_library() -> None:
+    modules: set[str] = set()
+    for path in Path(__file__).with_name("model").glob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Import):
+                modules.update(alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                modules.add(node.module or "")
+    others = {module for module in modules if module.partition(".")[0] not in sys.stdlib_module_names}
+    assert others
+    assert all(module.startswith("testing.tests.life.model.") for module in others)

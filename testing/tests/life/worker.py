@@ -1,0 +1,171 @@
+"""The app of a worker: a singleton with windows and a join, partitions, a queue, and the controller of the setpoint."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from meshfold.consensus import Lease
+from meshfold.core import Graph, MailboxDescriptor, Retry, key
+from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.errors import MeshfoldError
+from meshfold.mesh import Node, Work, WorkQueue
+
+from testing.tests.life.gateway import KEEP_BYTES
+from testing.tests.life.model.history import ALARMS, QUEUE, SUMMARIES, TOTALS, Led
+from testing.tests.life.records import (
+    LIMITS,
+    READINGS,
+    SETPOINT,
+    UNJOINED,
+    Limit,
+    Reading,
+    Result,
+    Setpoint,
+    results_of,
+)
+from testing.tests.life.world import CONTROL, POLL_S, World
+
+_log = logging.getLogger("plant")
+
+LEASE_S: Final = 5.0
+JOB_LEASE_S: Final = 8.0
+JOB_RETRIES: Final = 4
+STATE_BYTES: Final = 1 << 20
+PARTITIONS: Final = 2
+#: Seconds between two setpoints.
+WRITE_S: Final = 2.0
+
+
+def _with_limit(result: Result, limit: Limit | None) -> Result:
+    return replace(result, limit=0 if limit is None else limit.grams)
+
+
+def _add_up(totals: dict[str, int], reading: Reading) -> tuple[dict[str, int], Result]:
+    total = totals.get(reading.kiln, 0) + reading.grams
+    return {**totals, reading.kiln: total}, Result(reading.number, total)
+
+
+class Worker:
+    def __init__(self, world: World, node: Node) -> None:
+        self._world = world
+        self._node = node
+        self._release = world.releases[node.name]
+        self._readings = READINGS[self._release.schema]
+        self._works: list[Work] = []
+
+    async def run(self, stop: asyncio.Event) -> None:
+        node = self._node
+        parts = self._world.layout.parts
+        options: dict[str, Any] = {"lease": LEASE_S, "keep_bytes": KEEP_BYTES}
+        loops: list[Callable[[], Awaitable[None]]] = [self._note_losses]
+        if SUMMARIES in parts:
+            self._works.append(node.singleton(SUMMARIES, state_bytes=STATE_BYTES, **options)(self._summaries))
+        if TOTALS in parts:
+            declare = node.partitioned(
+                TOTALS,
+                route=self._readings,
+                by=self._key,
+                partitions=PARTITIONS,
+                state_bytes=STATE_BYTES,
+                **options,
+            )
+            self._works.append(declare(self._totals))
+        if QUEUE in parts:
+            queue = node.queue(QUEUE, self._readings, self._rules(), results=results_of(QUEUE), **options)
+            assert queue.work is not None
+            self._works.append(queue.work)
+            loops.append(partial(self._do_jobs, queue))
+        if CONTROL in parts:
+            loops.append(self._control)
+        await first_of(stop.wait(), *(loop() for loop in loops))
+
+    def _summaries(self, graph: Graph) -> None:
+        windows = graph.pipe(self._readings).window(3, aggregate=self._summarise, partition_by=key)
+        windows.lookup_join(LIMITS, _with_limit, missing="none").into(results_of(SUMMARIES), name="summaries")
+        if self._release.has_alarms:
+            alarms = graph.pipe(self._readings).map(lambda reading: Result(reading.number, reading.grams))
+            alarms.into(results_of(ALARMS), name="alarms")
+
+    def _summarise(self, window: tuple[Reading, ...]) -> Result:
+        if self._world.function_s:
+            time.sleep(self._world.function_s)
+        release = self._release
+        weights = [reading.grams for reading in window]
+        grams = sum(weights) if release.revision == 1 else max(weights)
+        return Result(
+            window[-1].number, grams, None, release.revision, release.has_alarms, "x" * release.label_bytes
+        )
+
+    def _key(self, reading: Reading) -> str:
+        return self._release.key_prefix + reading.kiln
+
+    def _totals(self, graph: Graph) -> None:
+        totals = graph.pipe(self._readings).stateful_map(_add_up, dict[str, int]())
+        if not self._release.totals_join:
+            totals.into(results_of(TOTALS), name="totals")
+            return
+        totals.into(UNJOINED, name="totals")
+        graph.pipe(UNJOINED).lookup_join(LIMITS, _with_limit, missing="none").into(
+            results_of(TOTALS), name="join"
+        )
+
+    def _rules(self) -> MailboxDescriptor:
+        return MailboxDescriptor(
+            capacity=1024,
+            delivery_mode="mpmc_unique",
+            ordering_policy="unordered",
+            lease=JOB_LEASE_S,
+            retry=Retry(JOB_RETRIES, backoff=self._release.backoff_s, factor=1),
+        )
+
+    async def _do_jobs(self, queue: WorkQueue[Reading]) -> None:
+        async with queue.consumer(prefetch=self._release.prefetch) as consumer:
+            async for job in consumer:
+                with contextlib.suppress(ConnectionError), job:
+                    await self._world.call_service(QUEUE, job.value.number)
+                    job.ack(Result(job.value.number, job.value.grams))
+
+    async def _control(self) -> None:
+        while True:
+            try:
+                async with self._node.election(CONTROL).lead(lease=LEASE_S) as lease:
+                    await self._write_setpoints(lease)
+            except MeshfoldError as error:
+                _log.warning("it does not lead: %s", error)
+            await asyncio.sleep(POLL_S)
+
+    async def _write_setpoints(self, lease: Lease) -> None:
+        world = self._world
+        name = self._node.name
+        while True:
+            if lease.valid:
+                world.history.leads.append(Led(world.now(), name, lease.token.number))
+            # It writes without asking `lease.valid`, as a process does that was paused just after asking.
+            world.requests += 1
+            setpoint = Setpoint(name, lease.token.number, world.requests)
+            try:
+                await self._node.request(SETPOINT.request, setpoint, token=lease.token, timeout=3)
+            except MeshfoldError as error:
+                _log.warning("the setpoint is not written: %s", error)
+            await asyncio.sleep(WRITE_S)
+
+    async def _note_losses(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_S)
+            for work in self._works:
+                for task in work.tasks():
+                    if task.node != self._node.name:
+                        continue
+                    # A task does not say why events were missing in the store.
+                    missed = task.counters.get("missed", 0) - task.counters.get("recovered", 0)
+                    counts = {"expired": missed, "lost_commits": task.counters.get("lost_commits", 0)}
+                    self._world.history.losses[work.name, task.name] = {
+                        reason: count for reason, count in counts.items() if count
+                    }

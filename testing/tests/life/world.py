@@ -1,0 +1,111 @@
+"""`World`: what is outside the mesh and survives its faults: sensors, a database, and the software that is installed."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from testing.tests.life.model.history import QUEUE, SUMMARIES, TOTALS, Failed, History
+from testing.tests.life.records import Version
+
+#: A part of the plant that is no consumer.
+CONTROL: Final = "setpoint"
+KILNS: Final = ("north", "south", "east", "west")
+#: Seconds after which an app looks again, or tries again.
+POLL_S: Final = 1.0
+
+
+@dataclass(frozen=True)
+class Release:
+    """A version of the plant's software."""
+
+    schema: Version = "first"
+    #: 1 sums up a window, 2 takes its maximum
+    revision: int = 1
+    #: whether the singleton has a second output
+    has_alarms: bool = False
+    #: whether the partitions have a second input
+    totals_join: bool = False
+    #: changes the partition of a kiln
+    key_prefix: str = ""
+    label_bytes: int = 0
+    prefetch: int = 0
+    backoff_s: float = 0.25
+    keep: str = "7d"
+    keep_events: int | None = None
+
+
+@dataclass(frozen=True)
+class Layout:
+    """What the plant consists of when it is new."""
+
+    parts: tuple[str, ...]
+    voters: int = 3
+    gateways: int = 2
+    workers: int = 2
+    grace: str = "1h"
+    #: whether the operator lets readers read what was stored under earlier keys, as the guide advises
+    replay_grants: bool = True
+    release: Release = Release()
+
+
+def only(
+    *parts: str,
+    workers: int = 1,
+    grace: str = "1h",
+    replay_grants: bool = True,
+    release: Release | None = None,
+) -> Layout:
+    """Return the smallest plant that has these parts."""
+    has_work = bool({SUMMARIES, TOTALS, QUEUE, CONTROL} & set(parts))
+    return Layout(parts, 1, 1, workers if has_work else 0, grace, replay_grants, release or Release())
+
+
+@dataclass
+class Service:
+    """Something that a handler calls."""
+
+    delay_s: float = 0.0
+    down: bool = False
+    hangs: bool = False
+    #: the readings for which it raises
+    refuses: set[int] = field(default_factory=set)
+
+
+@dataclass
+class World:
+    layout: Layout
+    random: random.Random
+    now: Callable[[], float]
+    history: History = field(default_factory=History)
+    #: by node. An app looks here when it starts
+    releases: dict[str, Release] = field(default_factory=dict)
+    #: by the consumer that calls it
+    services: dict[str, Service] = field(default_factory=lambda: defaultdict(Service))
+    #: seconds for which the singleton's function blocks for each reading
+    function_s: float = 0.0
+    #: by gateway, further readings that it is to publish at once, each as the size of its photo
+    bursts: dict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
+    #: how many limits the office is to publish in all
+    limits: int = 1
+    requests: int = 0
+    #: the number of each reading, by the id of its event
+    numbers: dict[str, int] = field(default_factory=dict)
+
+    async def call_service(self, consumer: str, reading: int) -> None:
+        """Do for a reading what a handler does outside of the mesh.
+
+        :raises ConnectionError: if the service is down, or refuses the reading
+        """
+        service = self.services[consumer]
+        while service.hangs:  # noqa: ASYNC110 - another process ends it
+            await asyncio.sleep(POLL_S)
+        if service.delay_s:
+            await asyncio.sleep(service.delay_s)
+        if service.down or reading in service.refuses:
+            self.history.failed.append(Failed(self.now(), consumer, reading))
+            raise ConnectionError("the database is down")
