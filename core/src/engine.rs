@@ -276,7 +276,9 @@ pub struct Engine {
     execution: Option<Box<Execution>>,
     /// Events whose turn is deferred.
     deferred: Deferred,
-    failures: VecDeque<(u32, String)>,
+    failures: VecDeque<(u32, String, Option<EventId>)>,
+    /// The input event whose consequences are being worked on. None for timers, mail and late results.
+    origin: Option<EventId>,
     out: Out,
     /// Whether new events are refused.
     closed: bool,
@@ -330,6 +332,7 @@ impl Engine {
             execution: None,
             deferred: Deferred::default(),
             failures: VecDeque::new(),
+            origin: None,
             out: Out::default(),
             closed: false,
             gates: 0,

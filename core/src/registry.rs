@@ -152,10 +152,12 @@ pub enum DropReason {
     SiteExpired = 10,
     /// `ahead`
     Ahead = 11,
+    /// `dead_letter`
+    DeadLetter = 12,
 }
 
 /// Names of all drop reasons; a reason's number is its position here.
-pub const DROP_REASONS: [&str; 12] = [
+pub const DROP_REASONS: [&str; 13] = [
     "overflow_oldest",
     "overflow_newest",
     "coalesced",
@@ -168,6 +170,7 @@ pub const DROP_REASONS: [&str; 12] = [
     "closed",
     "site_expired",
     "ahead",
+    "dead_letter",
 ];
 
 /// What a full queue does with one more event.

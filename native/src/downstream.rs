@@ -1,11 +1,12 @@
 //! What a source needs to know if it must not lose events: which queues it feeds, how far they have come, and whether
-//! an observer has raised.
+//! an observer or the function of an operator has raised.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use meshfold_core::event::Tag;
+use meshfold_core::event::{EventId, Tag};
 use pyo3::prelude::*;
 
+use crate::callbacks::{CallKind, Callback};
 use crate::graph::GraphBase;
 use crate::route::RouteBase;
 
@@ -15,9 +16,30 @@ pub(crate) struct Raised {
     count: u64,
     /// The newest for each route: its number, the name of the observer, and the error.
     newest: HashMap<usize, (u64, String, String)>,
+    /// For each watched (route, producer, incarnation): the first failure that each of its events has caused.
+    watched: HashMap<(Tag, Tag, Tag), BTreeMap<u64, String>>,
 }
 
 impl GraphBase {
+    /// Record that an event has made an operator fail, if its source is watched. An actor has a policy of its own.
+    #[cold]
+    pub(crate) fn operator_failed(&self, id: u32, why: &str, origin: Option<&EventId>) {
+        let Some(origin) = origin else {
+            return;
+        };
+        let mut state = self.state();
+        let callback = state.callback(id);
+        let is_actor = matches!(callback.as_deref(), Some(Callback::Node(functions)) if functions.hook(CallKind::Failed).is_some());
+        let name = state.engine.name(id);
+        let source = (origin.route, origin.producer, origin.incarnation);
+        if !is_actor && let Some(failed) = state.raised.watched.get_mut(&source) {
+            failed
+                .entry(origin.seq)
+                .or_insert_with(|| format!("{name}: {why}"));
+        }
+        drop(state);
+    }
+
     /// Record that the observer of an edge has raised an exception for an event of this route.
     #[cold]
     pub(crate) fn direct_observer_raised(&self, edge: u32, route: Tag, error: &PyErr) {
@@ -101,4 +123,30 @@ pub(crate) fn queue_levels(graph: &GraphBase, edge: u32) -> Option<(u64, usize, 
     let mut state = graph.state();
     let ring = state.engine.ring(edge)?;
     Some((ring.taken(), ring.len(), ring.kept()))
+}
+
+/// Begin to record which events of one incarnation of a producer make an operator fail. `take_failed` ends that.
+#[pyfunction]
+pub(crate) fn watch_failed(graph: &GraphBase, route: Tag, producer: Tag, incarnation: Tag) {
+    let watched = &mut graph.state().raised.watched;
+    watched.entry((route, producer, incarnation)).or_default();
+}
+
+/// Return what was recorded since `watch_failed`: for each event number, the operator and its error.
+#[pyfunction]
+pub(crate) fn take_failed(
+    graph: &GraphBase,
+    route: Tag,
+    producer: Tag,
+    incarnation: Tag,
+) -> BTreeMap<u64, String> {
+    let watched = &mut graph.state().raised.watched;
+    let failed = watched.remove(&(route, producer, incarnation));
+    failed.unwrap_or_default()
+}
+
+/// Whether an operator has work that it will do without further events. It runs nothing and never waits.
+#[pyfunction]
+pub(crate) fn is_busy(graph: &GraphBase, id: u32) -> bool {
+    graph.state().engine.is_busy(id)
 }

@@ -86,6 +86,26 @@ pub(crate) fn batch_events(
     Ok(events.map(wrap).collect())
 }
 
+/// Return the two sections of the events of a batch from index `start` up to `stop`, which is not included.
+#[pyfunction]
+pub(crate) fn slice_batch(
+    py: Python<'_>,
+    meta: &[u8],
+    payload: Option<&[u8]>,
+    source: (Tag, Tag, Tag),
+    start: usize,
+    stop: usize,
+) -> PyResult<(Vec<u8>, Vec<u8>)> {
+    let (route, producer, incarnation) = source;
+    let events = batch::decode(meta, payload, route, producer, incarnation);
+    let events = events.map_err(|_| invalid(py))?;
+    if start >= stop || stop > events.len() {
+        return Err(invalid(py));
+    }
+    let part = events.into_iter().take(stop).skip(start);
+    Ok(batch::encode(&part.map(Arc::new).collect::<Vec<_>>()))
+}
+
 /// Deliver events of other producers on their route. Return how many were refused because of their taints.
 #[pyfunction]
 pub(crate) fn push_events(

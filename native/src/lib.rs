@@ -66,7 +66,8 @@ mod _native {
     use crate::deadlock::{task_goes_on, task_waits, thread_flows};
     #[pymodule_export]
     use crate::downstream::{
-        keep_arrivals, notes_downstream, queue_levels, raised_count, raised_since, running_turn,
+        is_busy, keep_arrivals, notes_downstream, queue_levels, raised_count, raised_since,
+        running_turn, take_failed, watch_failed,
     };
     #[pymodule_export]
     use crate::edges::{
@@ -76,8 +77,8 @@ mod _native {
     use crate::event::Event;
     #[pymodule_export]
     use crate::event_lists::{
-        batch_events, guard_batch, pack_events, partition_events, push_events, unpack_events,
-        with_payload,
+        batch_events, guard_batch, pack_events, partition_events, push_events, slice_batch,
+        unpack_events, with_payload,
     };
     #[pymodule_export]
     use crate::failures::{failure_rows, note_failure, on_failure};

@@ -276,7 +276,8 @@ impl GraphBase {
                     self.apply_run(py, callback.as_deref(), *call, &mut interrupted);
                 }
                 Step::Encode(side) => held = self.apply_side(py, *side, &mut interrupted),
-                Step::Failed(id, why) => {
+                Step::Failed(id, why, origin) => {
+                    self.operator_failed(id, &why, origin.as_deref());
                     self.keep_failure(py, id, &why);
                     self.note(py, id, self.tell_failure(py, id, &why), &mut interrupted);
                 }

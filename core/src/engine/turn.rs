@@ -38,8 +38,9 @@ pub enum Step {
     Spill(u32, Arc<Event>),
     /// Read events of the edge's mailbox back from disk, as many as fit, and pass them to `refill`.
     Refill(u32),
-    /// Report that a node or an edge failed on an item. The failure is already counted.
-    Failed(u32, String),
+    /// Report that a node or an edge failed on an item. The failure is already counted. The last field is the input
+    /// event that has caused it, if one has.
+    Failed(u32, String, Option<Box<EventId>>),
     /// The turn is over.
     Idle,
 }
@@ -131,8 +132,8 @@ impl Engine {
     /// Work until the caller has to do something, and return what that is.
     pub fn step(&mut self) -> Step {
         loop {
-            if let Some((id, why)) = self.failures.pop_front() {
-                return Step::Failed(id, why);
+            if let Some((id, why, origin)) = self.failures.pop_front() {
+                return Step::Failed(id, why, origin.map(Box::new));
             }
             // A step is large, so it is moved only if there is one.
             if let Some(step) = self.next.take_if(|_| true) {
@@ -162,6 +163,7 @@ impl Engine {
                     self.tracer.finish();
                 }
                 self.release_turn();
+                self.origin = None;
                 // Deadlines before an event are handled before the event, so that a replay needs no other clock than
                 // its events.
                 let next = || self.input.front().map(|(_, event)| event.ingest);
@@ -186,6 +188,7 @@ impl Engine {
                 if !self.reserved.is_empty() {
                     self.turn_reserved = self.reserved.remove(&event.id());
                 }
+                self.origin = Some(event.id());
                 self.arrive(route, &event);
             }
         }
@@ -506,7 +509,7 @@ impl Engine {
         if self.failures.len() >= FAILURES_MAX {
             self.failures.pop_front();
         }
-        self.failures.push_back((id, why));
+        self.failures.push_back((id, why, self.origin));
     }
 
     /// Pass the watermark of a stage to the one that follows it.

@@ -44,6 +44,8 @@ pub(super) struct Execution {
     observed: Vec<(u32, u32, u32, Arc<Event>)>,
     /// Failures of nodes: (index of the value that caused it, node, message).
     failed: Vec<(u32, u32, String)>,
+    /// The event of the first value.
+    first: Option<crate::event::EventId>,
 }
 
 /// A callback to run on many items.
@@ -70,7 +72,12 @@ pub enum Made {
 impl Execution {
     /// Create a run that starts when it gets its turn.
     pub(super) fn waiting(route: usize, ingest: i64, load: Load) -> Self {
+        let first = match &load {
+            Load::Chunk(_, landing) => Some(landing.first),
+            Load::Events(events) => events.first().map(|(_, event)| event.id()),
+        };
         Self {
+            first,
             start: Some((route, ingest, load)),
             ..Self::default()
         }
@@ -115,12 +122,16 @@ impl Engine {
     /// Finish the run: queue failures and calls of observers, in the order of the values that caused them.
     fn end(&mut self, mut execution: Execution) {
         execution.failed.sort_by_key(|failed| failed.0);
-        for (_, id, why) in execution.failed {
+        for (row, id, why) in execution.failed {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.failed += 1;
                 node.entered = crate::event::EventId::default();
             }
-            self.failures.push_back((id, why));
+            let origin = execution.first.map(|first| crate::event::EventId {
+                seq: first.seq + u64::from(row),
+                ..first
+            });
+            self.failures.push_back((id, why, origin));
         }
         execution.observed.sort_by_key(|call| (call.0, call.1));
         let calls = execution.observed.into_iter();

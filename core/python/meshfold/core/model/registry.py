@@ -158,6 +158,7 @@ DROP_REASONS: Final = (
     "closed",
     "site_expired",
     "ahead",
+    "dead_letter",
 )
 REJECT_REASONS: Final = (
     "short",

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from meshfold._native import slice_batch
 from meshfold.core import Route
 
 __all__ = ("Batch",)
@@ -49,3 +50,18 @@ class Batch(msgspec.Struct, frozen=True):
     def source(self) -> bytes:
         """Its key in `Position.sources`."""
         return self.route.addr.tag + self.producer + self.incarnation
+
+    def part(self, start: int, stop: int) -> Batch:
+        """Return the events from index `start` up to `stop`, which is not included. Nothing is `seen` or `missed` in the part.
+
+        :raises DecodeError: if the sections are not a batch with so many events
+        """
+        meta = self.meta
+        payload = self.payload
+        if (start, stop) != (0, self.count):
+            source = (self.route.addr.tag, self.producer, self.incarnation)
+            meta, section = slice_batch(meta, payload, source, start, stop)
+            payload = None if payload is None else section
+        return msgspec.structs.replace(
+            self, first_seq=self.first_seq + start, count=stop - start, meta=meta, payload=payload, seen=0, missed=0
+        )
