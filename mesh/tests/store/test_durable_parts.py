@@ -17,6 +17,7 @@ from meshfold.mesh.protocol.store import Anchor, StoreSummary
 from meshfold.mesh.store import Position, Retention
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.local_store import LocalStore, OutboxTotals
+from meshfold.mesh.store.position import Unfinished
 from meshfold.mesh.store.row_log import BLOCK_BYTES, Row
 from meshfold.mesh.store.values import Values
 from meshfold.mesh.voter.store.usage import SPANS_MAX, RouteUsage
@@ -219,3 +220,19 @@ def test_doctor_names_each_weak_setting_of_a_server() -> None:
     for name, advice in (("10.0.0.1", "10.0.0.1"), ("Server name unknown at this time", "that is missing")):
         weakened = StoreState(structs.replace(replicated, away=(name,)))
         assert f"server {advice}, or a new one" in judge_store({}, weakened)[1]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_position_without_unfinished_events_lacks_exactly_those(seed: int) -> None:
+    chance = random.Random(seed)
+    position = Position()
+    for first in range(1, 3000, 100):
+        position.touch(b"a").add(first, first + 89)
+    had = {number for number in range(3100) if position.has(b"a", number, number)}
+    lacking = set(chance.sample(sorted(had), 1000))
+    unfinished = [Unfinished(b"a", number, number, 7) for number in sorted(lacking)]
+    saved = Position.decode(position.without(Anchor(6, 0), unfinished).encode())
+    for number in sorted(lacking)[:10]:
+        saved.touch(b"a").add(number, number)
+        lacking.remove(number)
+    assert {number for number in range(3100) if saved.has(b"a", number, number)} == had - lacking

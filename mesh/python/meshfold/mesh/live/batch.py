@@ -34,7 +34,7 @@ class Batch(msgspec.Struct, frozen=True):
     #: events that are missing before it, and the entry with the last events before them
     missed: int = 0
     previous_seq: int = 0
-    #: why they are missing, unless they have expired here
+    #: why they are missing
     loss_reason: str = "link_loss"
     #: whether later events of its incarnation came first
     late: bool = False
@@ -63,5 +63,11 @@ class Batch(msgspec.Struct, frozen=True):
             meta, section = slice_batch(meta, payload, source, start, stop)
             payload = None if payload is None else section
         return msgspec.structs.replace(
-            self, first_seq=self.first_seq + start, count=stop - start, meta=meta, payload=payload, seen=0, missed=0
+            self,
+            first_seq=self.first_seq + start,
+            count=stop - start,
+            meta=meta,
+            payload=payload,
+            seen=0,
+            missed=0,
         )

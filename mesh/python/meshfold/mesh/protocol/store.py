@@ -149,6 +149,10 @@ class RouteState(Record, frozen=True):
     expired_seq: int
     #: the highest number that an owner has named when it trimmed the route; it stays when the broker loses data
     mark: int = 0
+    #: the events that were removed in this generation of the stream, and the last entry that `events` includes
+    expired_events: Count = 0
+    newest: Anchor = Anchor()
+    generation: str = ""
 
 
 class AskState(Record, frozen=True):

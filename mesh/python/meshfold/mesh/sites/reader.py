@@ -51,7 +51,7 @@ class SiteSource:
         self,
         trust: MeshTrust,
         log: DurableLog,
-        batches: Callable[[SiteSource, Position], SiteBatches],
+        batches: Callable[[SiteSource, Position | None], SiteBatches],
         route: Route[Any],
         site: str,
     ) -> None:
@@ -72,7 +72,7 @@ class SiteSource:
 
     def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
         """Return a reader of the original batches."""
-        return Follower(self._batches(self, position or Position()))
+        return Follower(self._batches(self, position))
 
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return the state of the mirror."""
@@ -98,15 +98,18 @@ class SiteBatches:
         refusals: Refusals,
         voters: VoterClient,
         source: SiteSource,
-        position: Position,
+        position: Position | None,
     ) -> None:
+        lasting = position is not None
+        position = position or Position()
         self._source = source
         self._parcels = source.log.follow([source.mirror], Position(position.anchor, position.since_ns))
         self._trust = trust
         self._sealing = sealing
         self._refusals = refusals
         self.entries = self._parcels.entries
-        self.numbering = Numbering(position, refusals.reject)
+        self.numbering = Numbering(position, refusals.reject, lasting=lasting)
+        self.missing = self._parcels.missing
         self._loss_reason = "link_loss"
         self._waiting: deque[tuple[StreamMessage, Voucher, bytes]] = deque()
         self._vouchers = Vouchers(voters)
@@ -152,7 +155,10 @@ class SiteBatches:
             raise FrameRejected("route", "the voucher is about another route")
         entry = StreamMessage(anchor.seq, anchor.time_ns, "", b"", {}, 0)
         self._payloads = batch.payload is not None
-        self._loss_reason = "site_expired" if mirrored.after_gap else "link_loss"
+        stored = self.entries.following.routes.get(source.mirror.address)
+        has_expired = stored is not None and stored.expired_seq > self.numbering.position.anchor.seq
+        reason_here = "expired" if has_expired or batch.loss_reason == "expired" else "link_loss"
+        self._loss_reason = "site_expired" if mirrored.after_gap else reason_here
         self._waiting.extend((entry, voucher, frame) for frame in mirrored.frames)
 
     async def _open_next(self) -> Batch | None:
@@ -194,4 +200,7 @@ class SiteBatches:
         if voucher.token is not None and EntryHeader.unwrap(whole.meta)[0].token > voucher.token:
             raise FrameRejected("fence", "nobody has won that token")
         batch = self.numbering.add(entry, route, whole)
-        return batch and msgspec.structs.replace(batch, loss_reason=self._loss_reason)
+        if batch is None or not batch.missed:
+            return batch
+        self.numbering.position.missed += batch.missed
+        return msgspec.structs.replace(batch, loss_reason=self._loss_reason)

@@ -78,14 +78,19 @@ class Accounts:
             account.unknown_tail = 0 if clean else TAP_EVENTS_MAX
             account.stopped_cleanly = clean
 
-    def rows(self, reader: str, now_ns: int, lag: Lag, task: str | None = None) -> list[FlowRow]:
+    def rows(
+        self, reader: str, now_ns: int, lag: Lag, task: str | None = None, unseen: int = 0
+    ) -> list[FlowRow]:
         """Return a row for each account. Before the first event there is one, without a producer.
 
         The node adds `producer_name` and `ended`.
 
         :param lag: what waits in the store. The rows do not count the events there
+        :param unseen: expired events whose producer is not known. They are in a row without a producer
         """
-        accounts = self._accounts or {(b"", b""): Account()}
+        accounts = dict(self._accounts)
+        if unseen or not accounts:
+            accounts[b"", b""] = Account(offered=unseen, dropped=Counter(expired=unseen))
         return [
             FlowRow(
                 route=self._route,

@@ -173,6 +173,16 @@ class EntryReader:
         """Whether something has arrived that `poll` has not taken."""
         return self._consumer is not None and bool(self._consumer.queue)
 
+    @property
+    def is_open(self) -> bool:
+        """Whether there is a consumer, of which `following` tells."""
+        return self._consumer is not None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the consumer has said that it has nothing left, and nothing has arrived since."""
+        return self.caught_up and self._last is None and not self.has_more
+
     def lag(self, frames_left: int = 0) -> Lag:
         """Return the age of the next frame. This compares the clocks of the writer and the server with ours.
 

@@ -5,20 +5,33 @@ History and new entries come from the same consumer, so there is no switch betwe
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, Protocol, Self, final
+from typing import Any, Final, Protocol, Self, final
 
 from meshfold.core import Route
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.protocol.store import Following
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.entry_reader import EntryReader, Lag
 from meshfold.mesh.store.frames import StoredFrame, StoredFrames
+from meshfold.mesh.store.missing import MissingEvents
 from meshfold.mesh.store.numbering import Numbering
 from meshfold.mesh.store.opening import StoredOpener
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
+from meshfold.security import Opened
 
 __all__ = ("Batches", "Follower", "MeshBatches")
+
+#: Seconds that the voters have to say why events are missing.
+ASK_S: Final = 1.0
+#: A new run of a producer makes a reader ask them again, but only once in this many seconds.
+NEW_RUN_S: Final = 1.0
+#: A reader that has read something and caught up asks this often, and gives them less time.
+CAUGHT_UP_S: Final = 30.0
+CAUGHT_UP_ASK_S: Final = 0.25
 
 
 class Batches(Protocol):
@@ -26,6 +39,7 @@ class Batches(Protocol):
 
     entries: EntryReader
     numbering: Numbering
+    missing: MissingEvents
 
     @property
     def caught_up(self) -> bool:
@@ -52,16 +66,26 @@ class MeshBatches:
         entries: EntryReader,
         routes: Sequence[Route[Any]],
         position: Position,
+        *,
+        lasting: bool,
     ) -> None:
         self._opener = opener
         self._proofs = proofs
         self.entries = entries
-        self.numbering = Numbering(position, refusals.reject)
-        self._frames = StoredFrames(entries, routes, self.numbering, refusals.reject)
+        self.numbering = Numbering(position, refusals.reject, lasting=lasting)
+        self.missing = MissingEvents(position, routes)
+        self._lasting = lasting
+        self._routes = routes
+        self._frames = StoredFrames(
+            entries, routes, self.numbering, refusals.reject, self.missing.count if lasting else None
+        )
         #: what this node needs for each route; it stays the same, so that a lost grant stops the reader
         self._actions = {route.address: opener.action_for(route) for route in routes}
-        #: the route and the entry behind which the last batch found events missing
-        self._gap: tuple[str, int] | None = None
+        self._following: Following | None = None
+        self._now = asyncio.get_running_loop().time
+        #: when the voters were asked last, and the last entry that was read by then
+        self._asked_at = self._now()
+        self._asked_seq = 0
 
     @property
     def caught_up(self) -> bool:
@@ -74,17 +98,62 @@ class MeshBatches:
 
     async def poll(self) -> Batch | None:
         """See `Follower.poll`."""
-        if self._gap is not None:
-            gap = self._gap
-            self._gap = None
-            await self._proofs.report_gap(*gap)
+        self._check_consumer()
         batch = await self._frames.poll(self._take)
-        if batch is not None and batch.missed:
-            self._gap = batch.route.address, batch.previous_seq
+        self._check_consumer()
+        if batch is None and self._lasting and self.entries.is_idle:
+            await self._check_end()
         return batch
 
+    async def _check_end(self) -> None:
+        """Count what has expired behind the last entry, while the reader was slow."""
+        if self.numbering.entry_seq != self._asked_seq and self._now() - self._asked_at >= CAUGHT_UP_S:
+            for route in self._routes:
+                await self._ask(route, CAUGHT_UP_ASK_S)
+                if self.entries.is_idle:
+                    self.missing.reach(route)
+
+    def _check_consumer(self) -> None:
+        """Learn from the answer that has created a new consumer. If that has nothing to deliver, all before has expired."""
+        following = self.entries.following
+        if self._lasting and following is not self._following and self.entries.is_open:
+            self._following = following
+            self.missing.begin(following)
+            for route in self._routes if self.caught_up else ():
+                self.missing.reach(route)
+
+    async def _ask(self, route: Route[Any], timeout_s: float, gap_after: int | None = None) -> None:
+        state = await self._proofs.state(route.address, timeout_s, gap_after)
+        self._asked_at = self._now()
+        self._asked_seq = self.numbering.entry_seq
+        if state is not None:
+            self.missing.learn(route, state)
+
     async def _take(self, frame: StoredFrame) -> Batch | None:
-        return await self._opener.take(frame, self._actions[frame.route.address], self.numbering)
+        route = frame.route
+        opened = await self._opener.open(frame, self._actions[route.address], self.numbering)
+        if opened is None:
+            return None
+        await self._ask_if_missing(route, opened)
+        whole = self.numbering.whole(route, opened)
+        if whole is None:
+            return None
+        batch = self.numbering.add(frame.entry, route, whole)
+        if batch is None or not self._lasting or batch.schema_id == SNAPSHOT_SCHEMA:
+            return batch
+        self.missing.reach(route, frame.entry.seq)
+        return self.missing.explain(batch)
+
+    async def _ask_if_missing(self, route: Route[Any], opened: Opened) -> None:
+        """Ask the voters if events may be missing before a frame. At a gap they also check the route."""
+        if opened.header.schema_id == SNAPSHOT_SCHEMA:
+            return
+        seen = self.numbering.previous(route, opened)
+        if seen is not None and seen.last:
+            if opened.header.first_seq > seen.last + 1:
+                await self._ask(route, ASK_S, seen.entry_seq)
+        elif self._lasting and self._now() - self._asked_at >= NEW_RUN_S:
+            await self._ask(route, ASK_S)
 
 
 @final
@@ -95,6 +164,7 @@ class Follower:
         self._batches = batches
         self.entries = batches.entries
         self.numbering = batches.numbering
+        self.missing = batches.missing
         #: after the last batch that was returned
         self.position = batches.numbering.position
 

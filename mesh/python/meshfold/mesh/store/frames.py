@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.store.entry import unpack
+from meshfold.mesh.store.entry import events_in, unpack
 from meshfold.mesh.store.entry_reader import EntryReader, Lag, StreamMessage
 from meshfold.mesh.store.numbering import Numbering
 
@@ -34,6 +34,7 @@ class StoredFrames:
     """Hands out one frame after the other. One task at a time may use it.
 
     :param reject: counts a refusal, by its reason and its route
+    :param on_read: called with the route, an entry and the number of its events, when that is taken or refused
     """
 
     def __init__(
@@ -42,6 +43,7 @@ class StoredFrames:
         routes: Sequence[Route[Any]],
         numbering: Numbering,
         reject: Callable[[str, str], object],
+        on_read: Callable[[Route[Any], StreamMessage, int], object] | None = None,
     ) -> None:
         self.entries = entries
         self._routes = {route.address: route for route in routes}
@@ -49,6 +51,9 @@ class StoredFrames:
         self._reject = reject
         self._frames: deque[StoredFrame] = deque()
         self._work = 0
+        self._on_read = on_read
+        #: of the present entry
+        self._events = 0
 
     @property
     def caught_up(self) -> bool:
@@ -80,17 +85,33 @@ class StoredFrames:
         except FrameRejected as error:
             self._reject(error.reason, frame.route.text)
             self._frames.clear()
+            self._was_read(frame)
             return None
         self._frames.popleft()
         if not self._frames:
+            self._was_read(frame)
             self._numbering.finish(frame.entry)
         return result
+
+    def _was_read(self, frame: StoredFrame) -> None:
+        if self._on_read is not None:
+            self._on_read(frame.route, frame.entry, self._events)
 
     def _unpack(self, entry: StreamMessage) -> None:
         try:
             route = self._routes.get(entry.subject.split(".", 4)[-1])
             if route is None:
                 raise FrameRejected("route", "an entry of another route")
-            self._frames.extend(StoredFrame(entry, route, frame) for frame in unpack(entry.data))
+            frames = unpack(entry.data)
+            self._frames.extend(StoredFrame(entry, route, frame) for frame in frames)
+            self._events = _count_events(frames)
         except FrameRejected as error:
             self._reject(error.reason, entry.subject)
+
+
+def _count_events(frames: list[bytes]) -> int:
+    """An invalid frame is refused when its turn comes."""
+    try:
+        return events_in(frames)
+    except FrameRejected:
+        return 0

@@ -193,7 +193,7 @@ class HistoryRead(DurableRead):
         self._ahead = self._partial is None
         taints = [Taint.DELIVERY_DUPLICATED] if self._redelivers else []
         if batch.missed:
-            self._drop(batch, await self._why_missing(batch), batch.missed)
+            self._drop(batch, batch.loss_reason, batch.missed)
         if batch.late:
             self._drop(batch, "link_loss", -batch.count)
         await self._deliver(batch, batch.seen, taints)
@@ -203,13 +203,6 @@ class HistoryRead(DurableRead):
             self._committer.delivered(batch.count)
         elif self.options.name is not None and self._unsaved is None:
             self._propose()
-
-    async def _why_missing(self, batch: Batch) -> str:
-        with contextlib.suppress(MeshfoldError):
-            state = await self._log.state(self.route)
-            if state is not None and state.expired_seq > batch.previous_seq:
-                return "expired"
-        return batch.loss_reason
 
     def notes(self, *, final: bool = False) -> dict[str, bytes]:
         """The position, to be written. There is none before `since` was found."""

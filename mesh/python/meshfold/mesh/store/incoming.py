@@ -177,8 +177,12 @@ class DurableRead(Bridge):
         """The accounting of the last incarnations, as far as this reader has come."""
         follower = self._follower if self._state != "closed" else None
         lag = Lag() if follower is None else follower.lag()
-        rows = self._accounts.rows(reader, self._clock.mono_ns(), lag)
-        return [row for row in rows if row.producer or self._state != "closed"]
+        rows = self._accounts.rows(reader, self._clock.mono_ns(), lag, unseen=self._unseen())
+        return [row for row in rows if row.producer or row.offered or self._state != "closed"]
+
+    def _unseen(self) -> int:
+        """The expired events of this run whose producer is not known."""
+        return 0 if self._follower is None else self._follower.missing.unseen[self.route.address]
 
     @property
     def counters(self) -> dict[str, Any]:
@@ -191,7 +195,10 @@ class DurableRead(Bridge):
             "frames": self._frames,
             "delivered": self._delivered - held,
             "dropped": dict(
-                self._dropped + Counter(epoch_unknown=follower.numbering.unreadable if follower else 0)
+                self._dropped
+                + Counter(
+                    epoch_unknown=follower.numbering.unreadable if follower else 0, expired=self._unseen()
+                )
             ),
             "duplicates": follower.numbering.duplicates if follower else 0,
             "held": held,

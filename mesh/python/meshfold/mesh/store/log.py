@@ -103,7 +103,7 @@ class DurableLog:
         self._rule = rule
         self.jetstream = JetStream(me, connection)
         self.proofs = Proofs(me.clock, trust.directory, trust.book, voters)
-        self.opener = StoredOpener(me, trust, sealing, policy_sync, self.proofs)
+        self.opener = StoredOpener(me, trust, sealing, policy_sync, self.proofs, records.problems)
         #: the last query `durable_declare` of each route, and its answer
         self._declared: dict[str, tuple[Declare, Declared]] = {}
         self._generation = "", -GENERATION_MS
@@ -300,10 +300,23 @@ class DurableLog:
         )
 
     def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
-        """Return a reader of the batches of up to 64 routes. It changes `position` as it reads; None is the first entry."""
+        """Return a reader of the batches of up to 64 routes. It changes `position` as it reads.
+
+        :param position: None reads from the first entry, for a caller that saves no position and counts no missing events
+        """
         start = position or Position()
         entries = self.entries(routes, start)
-        return Follower(MeshBatches(self.opener, self.proofs, self._records.refusals, entries, routes, start))
+        return Follower(
+            MeshBatches(
+                self.opener,
+                self.proofs,
+                self._records.refusals,
+                entries,
+                routes,
+                start,
+                lasting=position is not None,
+            )
+        )
 
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return what the voters know of a route; None if it is not durable. Raises as `VoterClient.ask`."""

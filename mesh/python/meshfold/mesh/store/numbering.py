@@ -12,7 +12,7 @@ from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, EntryHeader
 from meshfold.mesh.store.entry_reader import StreamMessage
-from meshfold.mesh.store.position import TIMES, Position
+from meshfold.mesh.store.position import TIMES, Position, Seen
 from meshfold.security import Header, Opened
 from meshfold.security.chunks import Chunk, Reassembly
 from meshfold.security.frame import Flags
@@ -27,12 +27,16 @@ class Numbering:
     """What one reader has had of the stream.
 
     :param reject: counts a refusal, by its reason and its route
+    :param lasting: whether the position is saved, so that it must not grow with the runs of a producer
     """
 
-    def __init__(self, position: Position, reject: Callable[[str, str], object]) -> None:
+    def __init__(
+        self, position: Position, reject: Callable[[str, str], object], *, lasting: bool = True
+    ) -> None:
         #: after the last batch that was returned
         self.position = position
         self._reject = reject
+        self._lasting = lasting
         #: the number of the last entry that was read
         self.entry_seq = 0
         self._chunks = Reassembly()
@@ -40,6 +44,8 @@ class Numbering:
         #: events that were skipped because the reader had them, and because their keys do not exist
         self.duplicates = 0
         self.unreadable = 0
+        #: called with the header of each frame whose key has never existed
+        self.on_forged_key: Callable[[Header], object] | None = None
 
     def finish(self, entry: StreamMessage) -> None:
         """Move the position behind an entry, unless a reader that resumes there would miss chunks."""
@@ -56,15 +62,29 @@ class Numbering:
         last = header.first_seq + header.n_events - 1
         if header.schema_id != SNAPSHOT_SCHEMA and self.position.has(source, header.first_seq, last):
             return True
+        if self.position.is_of_earlier_run(source, header.hlc):
+            return True
         # An output of work that was stored again. Its origin is sealed, so its time has to tell.
         return self.position.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc)
 
-    def add_unreadable(self, route: Route[Any], header: Header) -> None:
-        """Pass the events of a frame whose key does not exist."""
+    def add_unreadable(self, route: Route[Any], header: Header, *, shredded: bool) -> None:
+        """Pass the events of a frame whose key was shredded, or has never existed."""
         if header.schema_id != SNAPSHOT_SCHEMA:
             source = route.addr.tag + header.sender_tag + header.incarnation
             self.position.touch(source).add(header.first_seq, header.first_seq + header.n_events - 1)
             self.unreadable += header.n_events
+            self.position.missed += header.n_events
+            if not shredded and self.on_forged_key is not None:
+                self.on_forged_key(header)
+
+    def previous(self, route: Route[Any], opened: Opened) -> Seen | None:
+        """Return what the reader has of the run that a frame belongs to. A chunk does not show its origin."""
+        header = opened.header
+        origin = None if header.kind is FrameKind.CHUNK else EntryHeader.unwrap(opened.meta)[0].origin
+        ids = (
+            header.sender_tag + header.incarnation if origin is None else origin.producer + origin.incarnation
+        )
+        return self.position.sources.get(route.addr.tag + ids)
 
     def whole(self, route: Route[Any], opened: Opened) -> Opened | None:
         """Return a frame that has a whole batch. For a chunk, return its batch if that is complete now."""
@@ -111,7 +131,11 @@ class Numbering:
         if origin is not None:
             times = self.position.touch(route.addr.tag + TIMES + sender)
             times.add(min(times.last or header.hlc, header.hlc), header.hlc)
-        seen = self.position.touch(route.addr.tag + b"".join(ids))
+        source = route.addr.tag + b"".join(ids)
+        if self.position.is_of_earlier_run(source, header.hlc):
+            self.duplicates += header.n_events
+            return None
+        seen = self._touch(source, header.hlc)
         known = seen.leading(first, last)
         highest = seen.last
         previous_seq = seen.entry_seq
@@ -125,3 +149,12 @@ class Numbering:
         return make_batch(
             seen=known, missed=missed, previous_seq=previous_seq, late=last < highest, hlc=header.hlc
         )
+
+    def _touch(self, source: bytes, hlc: int) -> Seen:
+        is_new = source not in self.position.sources
+        seen = self.position.touch(source)
+        seen.first_hlc = min(seen.first_hlc or hlc, hlc)
+        seen.last_hlc = max(seen.last_hlc, hlc)
+        if is_new and self._lasting:
+            self.position.forget_earlier_runs(source)
+        return seen

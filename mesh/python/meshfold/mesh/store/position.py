@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Final
+from bisect import bisect_right
+from collections.abc import Sequence
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from meshfold.core import Route
 from meshfold.core.errors import DecodeError
-from meshfold.mesh.protocol.store import Anchor
+from meshfold.mesh.protocol.store import Anchor, RouteState
 
-__all__ = ("SOURCES_MAX", "TIMES", "Position", "Seen")
+__all__ = ("SOURCES_MAX", "TIMES", "Passed", "Position", "Seen", "Unfinished")
 
 #: Incarnations that a position remembers. Beyond that it forgets the one that has been silent longest.
 SOURCES_MAX: Final = 4096
@@ -17,6 +21,12 @@ SOURCES_MAX: Final = 4096
 GAPS_MAX: Final = 256
 #: The source route tag + this + sender has no event numbers, but the times of that sender's frames with an origin.
 TIMES: Final = b"times of"
+#: The source route tag + this + producer has the times of that producer's earlier runs, whose numbers are forgotten.
+EARLIER_RUNS: Final = b"runs of "
+#: The newest runs of one producer whose numbers a position keeps.
+RUNS_MAX: Final = 4
+#: Entries whose unfinished events a position counts one by one. Further ones are added to the last.
+UNFINISHED_ENTRIES_MAX: Final = 64
 
 
 class Seen(msgspec.Struct, array_like=True):
@@ -26,6 +36,9 @@ class Seen(msgspec.Struct, array_like=True):
     ranges: list[tuple[int, int]] = []
     #: the store's number of the entry that was read last
     entry_seq: int = 0
+    #: the hybrid clock of its writer at the earliest and at the latest batch
+    first_hlc: int = 0
+    last_hlc: int = 0
 
     @property
     def last(self) -> int:
@@ -34,10 +47,8 @@ class Seen(msgspec.Struct, array_like=True):
 
     def leading(self, first: int, last: int) -> int:
         """Return how many numbers from `first` on, up to `last`, are here without a gap."""
-        for low, high in reversed(self.ranges):
-            if low <= first:
-                return max(0, min(high, last) - first + 1)
-        return 0
+        after = bisect_right(self.ranges, first, key=itemgetter(0))
+        return max(0, min(self.ranges[after - 1][1], last) - first + 1) if after else 0
 
     def add(self, first: int, last: int) -> None:
         """Add the numbers from `first` to `last`."""
@@ -48,9 +59,50 @@ class Seen(msgspec.Struct, array_like=True):
             else:
                 first = min(first, low)
                 last = max(last, high)
+        is_new_gap = len(apart) == len(self.ranges)
         ranges = self.ranges = sorted([*apart, (first, last)])
-        if len(ranges) > GAPS_MAX + 1:
+        if is_new_gap and len(ranges) > GAPS_MAX + 1:
             ranges[:2] = [(ranges[0][0], ranges[1][1])]
+
+    def without(self, spans: Sequence[tuple[int, int]]) -> Seen:
+        """Return a copy that lacks these (first, last), which are sorted."""
+        kept: list[tuple[int, int]] = []
+        at = 0
+        for low, high in self.ranges:
+            start = low
+            while at < len(spans) and spans[at][0] <= high:
+                first, last = spans[at]
+                if first > start:
+                    kept.append((start, first - 1))
+                start = max(start, last + 1)
+                if last > high:
+                    break
+                at += 1
+            if start <= high:
+                kept.append((start, high))
+        return msgspec.structs.replace(self, ranges=kept)
+
+
+class Passed(msgspec.Struct, array_like=True, frozen=True):
+    """How many events of a route are behind a reader, counted as the voters count them. So it learns how many it has never seen."""
+
+    #: of the stream; empty for a reader that began before the route was stored
+    generation: str
+    #: the last entry that is counted, and the events of all entries up to it
+    seq: int
+    events: int
+    #: expired events that are counted as missed, and that no gap in the numbers has shown yet
+    unclaimed: int = 0
+
+
+class Unfinished(NamedTuple):
+    """Consecutive events that were read, and must come again."""
+
+    source: bytes
+    first: int
+    last: int
+    #: the entry that has them
+    entry_seq: int
 
 
 class Position(msgspec.Struct, array_like=True):
@@ -62,6 +114,12 @@ class Position(msgspec.Struct, array_like=True):
     since_ns: int | None = 0
     #: by route tag + producer + incarnation, the one that was heard last at the end
     sources: dict[bytes, Seen] = {}
+    #: by address. A route is missing until the reader has come to an entry whose count it knows
+    passed: dict[str, Passed] = {}
+    #: all events that were missing since the reader began: expired, lost, or without a key
+    missed: int = 0
+    #: (route tag, entry, events) of what is counted in `passed`, and has to be read again
+    again: list[tuple[bytes, int, int]] = []
 
     def has(self, source: bytes, first: int, last: int) -> bool:
         """Return whether the reader has all these numbers of a source."""
@@ -75,16 +133,54 @@ class Position(msgspec.Struct, array_like=True):
             del self.sources[next(iter(self.sources))]
         return seen
 
+    def is_of_earlier_run(self, source: bytes, hlc: int) -> bool:
+        """Return whether a batch of a source, sealed at this time, belongs to a run that was read and then forgotten."""
+        return source not in self.sources and self.has(source[:8] + EARLIER_RUNS + source[8:16], hlc, hlc)
+
+    def forget_earlier_runs(self, source: bytes) -> None:
+        """Keep the numbers of the newest runs of a source's producer, and of the others only the time that they cover."""
+        runs = [(seen.last_hlc, other) for other, seen in self.sources.items() if other[:16] == source[:16]]
+        for _, other in sorted(runs)[:-RUNS_MAX]:
+            if other != source and (seen := self.sources.pop(other)).last_hlc:
+                times = self.touch(source[:8] + EARLIER_RUNS + source[8:16])
+                times.add(min(times.last or seen.first_hlc, seen.first_hlc), seen.last_hlc)
+
     def before(self, anchor: Anchor, source: bytes, first: int, last: int) -> Position:
         """Return a copy that continues at an earlier entry, and lacks these numbers of a source."""
-        seen = self.sources[source]
-        parts = (
-            part
-            for low, high in seen.ranges
-            for part in ((low, min(high, first - 1)), (max(low, last + 1), high))
+        return self.without(anchor, [Unfinished(source, first, last, self.sources[source].entry_seq)])
+
+    def without(self, anchor: Anchor, unfinished: Sequence[Unfinished]) -> Position:
+        """Return a copy that continues at an earlier entry, and lacks some events. They are in the order of their entries."""
+        spans: dict[bytes, list[tuple[int, int]]] = {}
+        entries: dict[tuple[bytes, int], int] = {}
+        entry_seq = 0
+        for events in unfinished:
+            spans.setdefault(events.source, []).append((events.first, events.last))
+            if len(entries) < UNFINISHED_ENTRIES_MAX:
+                entry_seq = events.entry_seq
+            entry = events.source[:8], entry_seq
+            entries[entry] = entries.get(entry, 0) + events.last - events.first + 1
+        sources = dict(self.sources)
+        for source, lacking in spans.items():
+            lacking.sort()
+            sources[source] = sources.get(source, Seen([(1, lacking[-1][1])])).without(lacking)
+        again = [(tag, seq, count) for (tag, seq), count in entries.items()] + self.again
+        return msgspec.structs.replace(
+            self, anchor=anchor, sources=sources, passed=dict(self.passed), again=again
         )
-        rest = Seen([(low, high) for low, high in parts if low <= high], seen.entry_seq)
-        return Position(anchor, self.since_ns, {**self.sources, source: rest})
+
+    def finished(self, route: Route[Any]) -> Passed | None:
+        """Return the count of a route without the events that have to be read again. None if it is not known."""
+        passed = self.passed.get(route.address)
+        again = sum(count for tag, _, count in self.again if tag == route.addr.tag)
+        return passed and msgspec.structs.replace(passed, events=max(0, passed.events - again))
+
+    def behind(self, route: Route[Any], state: RouteState) -> int | None:
+        """Return how many events of a route were stored behind this position, also expired ones. None if that is not known."""
+        passed = self.finished(route)
+        if passed is None or passed.generation not in ("", state.generation):
+            return None
+        return max(0, state.expired_events + state.events - passed.events)
 
     def merge(self, other: Position) -> None:
         """Add the event numbers of another position."""

@@ -17,7 +17,15 @@ from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.directory import Directory
-from meshfold.mesh.protocol.store import DURABLE_PROVE, DURABLE_STATE, AskState, Proof, Prove, Writer
+from meshfold.mesh.protocol.store import (
+    DURABLE_PROVE,
+    DURABLE_STATE,
+    AskState,
+    Proof,
+    Prove,
+    RouteState,
+    Writer,
+)
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.entry_reader import StreamMessage
 from meshfold.security import Grant, GrantBook, Identity
@@ -71,10 +79,14 @@ class Proofs:
             self.learn(proof.writer)
         return proof
 
-    async def report_gap(self, address: str, after_seq: int) -> None:
-        """Tell the voters that events are missing behind an entry, so that they check the route. Failures are ignored."""
+    async def state(self, address: str, timeout_s: float, gap_after: int | None = None) -> RouteState | None:
+        """Ask the voters once what they know of a route. Return None if they do not answer.
+
+        :param gap_after: tells them that events are missing behind this entry, so that they check the route
+        """
         with contextlib.suppress(MeshfoldError):
-            await self._voters.ask_once(DURABLE_STATE, AskState(address, gap_after=after_seq), PENDING_S)
+            return (await self._voters.ask_once(DURABLE_STATE, AskState(address, gap_after), timeout_s)).state
+        return None
 
     async def attestation(self, address: Address, writer: bytes, entry: StreamMessage) -> Attestation | None:
         """Return the attestation that names an entry, or None if there will be none. Waits for the voters.

@@ -136,7 +136,7 @@ class Candidacy:
             graph = TaskGraph(spec, head, journal.state.parts, self._me.clock.physical, self._counters_of)
             again = graph.task.store_lost() if head.generation != generation else []
             head.generation = generation
-            position = Position.decode(head.position) if head.position else None
+            position = Position.decode(head.position) if head.position else Position()
             async with graph.graph, log.follow(spec.inputs, position) as inputs:
                 self._memory = journal.state
                 self.term = Term(

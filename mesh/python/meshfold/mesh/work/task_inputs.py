@@ -49,14 +49,11 @@ class TaskInputs:
             raise incomplete_input(route)
         account = self._accounts[route].of(batch)
         new = batch.count - batch.seen
-        if batch.missed:
-            stored = self.follower.entries.following.routes.get(route.address)
-            expired = stored is not None and stored.expired_seq > batch.previous_seq
-            account.drop("expired" if expired else "link_loss", batch.missed)
-        if missed := batch.missed + self.follower.numbering.unreadable - self._unreadable:
-            counters["missed"] += missed
-            account.drop("epoch_unknown", missed - batch.missed)
-            self._unreadable = self.follower.numbering.unreadable
+        account.drop(batch.loss_reason, batch.missed)
+        account.drop("epoch_unknown", self.follower.numbering.unreadable - self._unreadable)
+        self._unreadable = self.follower.numbering.unreadable
+        if self.follower.position.missed:
+            counters["missed"] = self.follower.position.missed
         if batch.late:
             counters["recovered"] += new
             account.drop("link_loss", -new)
@@ -83,6 +80,8 @@ class TaskInputs:
         lag = self.follower.lag()
         return [
             row
-            for accounts in self._accounts.values()
-            for row in accounts.rows(reader, now_ns, lag, self._task)
+            for route, accounts in self._accounts.items()
+            for row in accounts.rows(
+                reader, now_ns, lag, self._task, self.follower.missing.unseen[route.address]
+            )
         ]

@@ -301,7 +301,16 @@ class StoreHandlers:
             return None
         usage = self._usage(address)
         declared = record.contract, record.retention, record.schema, record.secrecy, record.token
-        return RouteState(*declared, usage.events, usage.size_bytes, usage.expired_seq, usage.mark)
+        return RouteState(
+            *declared,
+            usage.events,
+            usage.size_bytes,
+            usage.expired_seq,
+            usage.mark,
+            expired_events=usage.expired_events,
+            newest=usage.newest,
+            generation=usage.generation,
+        )
 
     async def state(self, sender: Identity, query: AskState) -> StateAnswer:
         """Answer `durable_state`: contract, retention and usage of a route."""

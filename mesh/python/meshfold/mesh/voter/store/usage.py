@@ -43,6 +43,8 @@ class RouteUsage(msgspec.Struct):
     floor_seq: int = 0
     #: the last entry among them
     expired_seq: int = 0
+    #: the events in them
+    expired_events: int = 0
     #: (run, number) of the last label, by class of subject + writer
     labels: dict[bytes, tuple[int, int]] = {}
     #: see `RouteState.mark`; the next generation begins with it
@@ -100,6 +102,7 @@ class RouteUsage(msgspec.Struct):
         span = self.spans.pop(0)
         self.size_bytes -= span.size_bytes
         self.floor_seq = max(self.floor_seq, span.last_seq + 1)
+        self.expired_events += span.events
         self.expired_seq = max(self.expired_seq, span.entry_seq)
 
 

@@ -1,0 +1,149 @@
+"""`MissingEvents`: counts the events that a reader will never get, and finds out why.
+
+A gap in the numbers shows only what is missing inside a run of a producer. The end of a run, or a whole one, can expire without leaving
+a gap. So the voters count all events of a route, and the reader counts those that it has passed. The difference is what it has missed.
+
+Invariant: `Position.missed` has each missing event once, whichever of the two ways has shown it. If the broker loses data, the voters
+count anew, and only gaps count until the reader has caught up. An event that was stored twice can be missed twice.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from meshfold.core import Route
+from meshfold.mesh.live.batch import Batch
+from meshfold.mesh.protocol.store import Following, RouteState
+from meshfold.mesh.store.entry_reader import StreamMessage
+from meshfold.mesh.store.position import Passed, Position
+
+__all__ = ("MissingEvents",)
+
+#: The place of a reader that has caught up.
+_END: Final = math.inf
+
+
+class MissingEvents:
+    """The missing events of one reader. It has no network and no clock."""
+
+    def __init__(self, position: Position, routes: Sequence[Route[Any]]) -> None:
+        self._position = position
+        self._routes = routes
+        self._states: dict[str, RouteState] = {}
+        #: the routes whose retention has removed entries ahead of the reader, while it still had earlier ones
+        self._overtaken: set[str] = set()
+        #: by address, the events that have expired in this run of the reader, and whose producer is not known
+        self.unseen: Counter[str] = Counter()
+
+    def begin(self, following: Following) -> None:
+        """Note the answer that has created a consumer."""
+        position = self._position
+        is_new = not position.anchor.seq and not position.sources
+        for route in self._routes:
+            state = following.routes.get(route.address)
+            if is_new and route.address not in position.passed:
+                if state is None:
+                    position.passed[route.address] = Passed("", 0, 0)
+                elif not position.since_ns:
+                    position.passed[route.address] = Passed(
+                        state.generation, state.expired_seq, state.expired_events
+                    )
+                elif position.since_ns > state.newest.time_ns:
+                    self._pass_all(route.address, state)
+            if state is not None:
+                self.learn(route, state)
+
+    def learn(self, route: Route[Any], state: RouteState) -> None:
+        """Note what the voters know of a route now."""
+        position = self._position
+        self._states[route.address] = state
+        passed = position.passed.get(route.address)
+        if passed is not None:
+            was_purged = passed.seq < state.newest.seq and passed.events > state.expired_events + state.events
+            if was_purged or passed.generation not in ("", state.generation):
+                del position.passed[route.address]
+            elif not passed.generation:
+                position.passed[route.address] = replace(passed, generation=state.generation)
+        if route.address not in position.passed and position.anchor == state.newest:
+            self._pass_all(route.address, state)
+
+    def _pass_all(self, address: str, state: RouteState) -> None:
+        known = self._position.passed.get(address)
+        events = state.expired_events + state.events
+        unclaimed = 0 if known is None else known.unclaimed
+        self._position.passed[address] = Passed(state.generation, state.newest.seq, events, unclaimed)
+
+    def reach(self, route: Route[Any], seq: float = _END) -> None:
+        """Note that a route has no entry between the last one that was read and this number. Count those that have expired there."""
+        position = self._position
+        state = self._states.get(route.address)
+        if state is None:
+            return
+        passed = position.passed.get(route.address)
+        if passed is None:
+            if 0 < position.anchor.seq < state.expired_seq:
+                self._overtaken.add(route.address)
+        elif passed.seq < state.expired_seq < seq:
+            events = max(passed.events, state.expired_events)
+            position.passed[route.address] = replace(passed, seq=state.expired_seq, events=events)
+            self._add_unseen(route.address, events - passed.events)
+            self._overtaken.discard(route.address)
+        elif passed.seq < state.expired_seq:
+            self._overtaken.add(route.address)
+        if position.again:
+            own = [entry for entry in position.again if entry[0] == route.addr.tag and entry[1] <= seq]
+            position.again = [entry for entry in position.again if entry not in own]
+            gone = min(state.expired_seq, seq - 1)
+            self._add_unseen(route.address, sum(count for _, entry_seq, count in own if entry_seq <= gone))
+
+    def _add_unseen(self, address: str, events: int) -> None:
+        position = self._position
+        position.missed += events
+        self.unseen[address] += events
+        if (passed := position.passed.get(address)) is not None:
+            position.passed[address] = replace(passed, unclaimed=passed.unclaimed + events)
+
+    def count(self, route: Route[Any], entry: StreamMessage, events: int) -> None:
+        """Note that an entry with so many events was read."""
+        self.reach(route, entry.seq)
+        address = route.address
+        position = self._position
+        passed = position.passed.get(address)
+        if passed is not None and entry.seq > passed.seq:
+            passed = position.passed[address] = replace(passed, seq=entry.seq, events=passed.events + events)
+        state = self._states.get(address)
+        if state is not None and entry.anchor == state.newest and (passed is None or passed.seq == entry.seq):
+            if passed is not None and address in self._overtaken:
+                self._add_unseen(address, max(0, state.expired_events + state.events - passed.events))
+            self._pass_all(address, state)
+            self._overtaken.discard(address)
+
+    def explain(self, batch: Batch) -> Batch:
+        """Count the events that are missing before a batch. Return it with their number and the reason."""
+        address = batch.route.address
+        position = self._position
+        state = self._states.get(address)
+        if state is None or state.expired_seq <= batch.previous_seq:
+            position.missed += batch.missed
+            return batch
+        passed = position.passed.get(address)
+        unclaimed = 0 if passed is None else passed.unclaimed
+        is_overtaken = address in self._overtaken
+        missed = batch.missed
+        if not batch.previous_seq:
+            # A run may begin with any number, so its first events are missing only if some have expired unread.
+            missed = batch.first_seq - 1 if is_overtaken else min(batch.first_seq - 1, unclaimed)
+        if not missed:
+            return batch
+        claimed = min(missed, unclaimed)
+        position.missed += missed - claimed
+        self.unseen[address] = max(0, self.unseen[address] - claimed)
+        if passed is not None:
+            events = passed.events + (missed - claimed if is_overtaken else 0)
+            position.passed[address] = replace(passed, events=events, unclaimed=unclaimed - claimed)
+        return replace(batch, missed=missed, loss_reason="expired")
