@@ -146,7 +146,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
     tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     closed = list[str]()
-    close = Collector.close
+    close = Collector.aclose
 
     async def note_and_close(collector: Collector) -> None:
         if collector.caught_up:
@@ -160,7 +160,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
         async with parts_of(edge).store.routes.log.follow([state]) as follower:
             return {one.schema_id async for one in follower.backlog()} == {SNAPSHOT_SCHEMA}
 
-    monkeypatch.setattr(Collector, "close", note_and_close)
+    monkeypatch.setattr(Collector, "aclose", note_and_close)
     rules = Rules(RULES.routes, interval_s=0.2, keep_bytes=2**24, newest_first=(">",))
     state = route("edge", "line", "state", schema=Schema.bytes())
     blobs = [os.urandom(2**20) for _ in range(6)]

@@ -13,7 +13,8 @@ from meshfold.core.actors.runtime.step import Step
 from meshfold.core.actors.tick import Tick
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.route import Route
-from meshfold.core.ports import Clock, GraphHost
+from meshfold.core.ports import Clock
+from meshfold.core.ports.graph_host import GraphHost
 
 _T_co = TypeVar("_T_co", covariant=True)
 _T = TypeVar("_T")

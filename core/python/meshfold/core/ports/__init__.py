@@ -6,7 +6,6 @@ Only bytes and plain values pass through them.
 from meshfold.core.ports.access import AccessDecider, Decision, Reason
 from meshfold.core.ports.clock import Clock
 from meshfold.core.ports.control_log import Change, ControlLog, LogStatus, Versioned
-from meshfold.core.ports.graph_host import GraphHost
 from meshfold.core.ports.transport import Message, MessageHandler, Subscribed, Transport, TransportEvent
 
 __all__ = (
@@ -15,7 +14,6 @@ __all__ = (
     "Clock",
     "ControlLog",
     "Decision",
-    "GraphHost",
     "LogStatus",
     "Message",
     "MessageHandler",
