@@ -212,10 +212,12 @@ class Plant:
             self._claimed.difference_update(names)
 
     @contextlib.asynccontextmanager
-    async def switched_off(self, *names: str, kill: bool = False) -> AsyncIterator[None]:
+    async def switched_off(
+        self, *names: str, kill: bool = False, shows: str | None = None
+    ) -> AsyncIterator[None]:
         """Stop or kill some processes, and start them after the block."""
         async with self.claim(*names):
-            with self.trouble("switched off", halts=names, leaves=() if kill else names):
+            with self.trouble("switched off", shows=shows, halts=names, leaves=() if kill else names):
                 for name in names:
                     if kill:
                         self.mesh.kill(name)

@@ -58,9 +58,8 @@ async def bandwidth(plant: Plant, dice: Random) -> None:
 
 async def kill(plant: Plant, dice: Random) -> None:
     name = _any_node(plant, dice)
-    async with plant.switched_off(name, kill=True):
-        with plant.trouble("kill", shows=name):
-            await a_while(plant, dice)
+    async with plant.switched_off(name, kill=True, shows=name):
+        await a_while(plant, dice)
 
 
 async def restart(plant: Plant, dice: Random) -> None:
@@ -96,9 +95,8 @@ async def set_clock(plant: Plant, dice: Random) -> None:
 
 
 async def restart_broker(plant: Plant, dice: Random) -> None:
-    async with plant.switched_off(BROKER, kill=dice.random() < 0.5):
-        with plant.trouble("no broker", shows=""):
-            await a_while(plant, dice)
+    async with plant.switched_off(BROKER, kill=dice.random() < 0.5, shows=""):
+        await a_while(plant, dice)
 
 
 async def wipe_broker(plant: Plant, dice: Random) -> None:

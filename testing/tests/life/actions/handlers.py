@@ -156,9 +156,12 @@ async def large_event(plant: Plant, dice: Random) -> None:
 
 
 async def event_too_large_for_a_job(plant: Plant, dice: Random) -> None:
-    with plant.trouble("large event"):
+    """It becomes a dead letter, which the operator removes."""
+    with plant.trouble("large event", shows=QUEUE):
         await burst(plant, dice, 1, photo_bytes=300_000)
-    await plant.look_at_dead_letters()
+        await until_it_shows(plant)
+        await plant.look_at_dead_letters()
+        await plant.mesh.command(f"queue purge {QUEUE} --dead --yes")
 
 
 async def event_too_large_for_a_state(plant: Plant, dice: Random) -> None:
