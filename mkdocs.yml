@@ -38,6 +38,7 @@ nav:
       - guide/control.md
       - guide/apps.md
       - guide/testing.md
+      - guide/deploy.md
       - guide/console.md
       - guide/trace-a-problem.md
       - guide/notebooks.md

@@ -27,5 +27,6 @@ pub mod rows;
 pub mod taint;
 mod template;
 pub mod trace;
+pub mod translation;
 pub mod value;
 mod zone;

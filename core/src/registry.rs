@@ -154,10 +154,12 @@ pub enum DropReason {
     Ahead = 11,
     /// `dead_letter`
     DeadLetter = 12,
+    /// `schema`
+    Schema = 13,
 }
 
 /// Names of all drop reasons; a reason's number is its position here.
-pub const DROP_REASONS: [&str; 13] = [
+pub const DROP_REASONS: [&str; 14] = [
     "overflow_oldest",
     "overflow_newest",
     "coalesced",
@@ -171,6 +173,7 @@ pub const DROP_REASONS: [&str; 13] = [
     "site_expired",
     "ahead",
     "dead_letter",
+    "schema",
 ];
 
 /// What a full queue does with one more event.

@@ -5,11 +5,12 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::event::Event;
 use crate::number::Number;
 use crate::payload::Payload;
+use crate::translation::translated;
 
 /// How the values of a route are encoded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +49,7 @@ impl Codec {
 
 /// A value that operators process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum Value {
     /// No value, such as the missing side of a join.
     #[default]
@@ -100,6 +102,18 @@ impl fmt::Debug for Object {
 
 /// In place of the index of a route: the payload was encoded for the route that it is sent to.
 const ANY_ROUTE: u32 = u32::MAX;
+
+impl Serialize for Value {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Value::serialize(self, serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Value {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Value::deserialize(deserializer).map(translated)
+    }
+}
 
 impl Value {
     /// Make a text.

@@ -64,10 +64,10 @@ def test_a_checkpoint_goes_on_where_it_was_taken() -> None:
     assert latest is not None
     assert (latest.value, latest.seq) == (5.0, 2)
     with pytest.raises(WiringError, match="saved state is not valid"):
-        second.restore([b"\xff\xff"])
+        second.restore([b"\xff\xff", second.checkpoint()[-1]])
     assert second.checkpoint() == [*second.checkpoint()]
     with pytest.raises(WiringError, match="2 stages"):
-        second.restore([b"", b""])
+        second.restore([b"", b"", second.checkpoint()[-1]])
 
 
 def test_taints_and_parents_go_through_several_operators() -> None:

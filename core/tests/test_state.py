@@ -157,7 +157,7 @@ def test_a_state_that_is_refused_changes_nothing() -> None:
     graph.publish(IN, 1.0)
     state = operator.checkpoint()
     with pytest.raises(WiringError, match="not a saved state"):
-        operator.restore([*state[:-1], b"3"])
+        operator.restore([*state[:-2], b"3", state[-1]])
     graph.publish(IN, 1.0)
     assert out == [1.0, 2.0]
 

@@ -34,6 +34,7 @@ mod retained;
 mod route;
 mod rows;
 mod run;
+mod saved_state;
 mod sealing;
 mod spans;
 mod spare;
@@ -98,8 +99,7 @@ mod _native {
     use crate::many::publish_all;
     #[pymodule_export]
     use crate::nodes::{
-        check_stage, install_operator, keep_transcript, load_operator, operators, run_timers,
-        save_operator, transcript,
+        check_stage, install_operator, keep_transcript, operators, run_timers, transcript,
     };
     #[pymodule_export]
     use crate::observers::refuse_coroutine;
@@ -121,6 +121,8 @@ mod _native {
         CreditRow, EdgeCounters, EdgeInfo, InputInfo, OperatorInfo, OutputInfo, ProducerInfo,
         StageInfo,
     };
+    #[pymodule_export]
+    use crate::saved_state::{load_operator, route_index, save_operator};
     #[pymodule_export]
     use crate::sealing::{EventFrame, RouteSeal, SectionKey, SigningKey, VerifyingKey};
     #[pymodule_export]

@@ -9,6 +9,7 @@ use crate::event::Tag;
 use crate::node::{Description, Node, Sink, Spec, Stage, StageDescription};
 use crate::operator::BuildError;
 use crate::registry::DropReason;
+use crate::translation::Translation;
 
 /// Why a node was not installed. Nothing has changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -257,6 +258,17 @@ impl Engine {
 
     /// Restore the state of a node that has the same stages. On an error, nothing has changed.
     pub fn load(&mut self, id: u32, states: &[Vec<u8>]) -> Result<(), BuildError> {
+        self.load_translated(id, states, &mut Translation::default())
+    }
+
+    /// Restore a state that another graph has saved. If the translation has `missing` payloads afterwards, nothing has
+    /// changed.
+    pub fn load_translated(
+        &mut self,
+        id: u32,
+        states: &[Vec<u8>],
+        translation: &mut Translation,
+    ) -> Result<(), BuildError> {
         let before = self.save(id);
         let Some(node) = self.nodes.get_mut(&id) else {
             return Err(BuildError("no such operator".into()));
@@ -267,8 +279,9 @@ impl Engine {
                 "the saved state has {given} stages, not {have}"
             )));
         }
-        let result = load_stages(node, states, self.producer);
-        if let (Err(_), Ok(before)) = (&result, before) {
+        let result = translation.during(|| load_stages(node, states, self.producer));
+        let failed = result.is_err() || !translation.missing.is_empty();
+        if let (true, Ok(before)) = (failed, before) {
             load_stages(node, &before, self.producer)?;
         }
         for place in 0..states.len() {

@@ -96,7 +96,7 @@ async def test_a_reader_follows_any_number_of_restarts_and_keeps_their_losses(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def two_events_ago(*_: object) -> Retained:
-        return Retained(producer.incarnation, next_seq=3, began=Beginning(1, -1))
+        return Retained(producer.incarnation, STATE.schema.id, next_seq=3, began=Beginning(1, -1))
 
     monkeypatch.setattr(RetainedClient, "fetch", two_events_ago)
     async with mesh.node("hub") as hub:

@@ -287,9 +287,9 @@ async def test_what_cannot_be_asked_says_why(mesh: LocalMesh) -> None:
             await panel.request(cast(Any, LAMP.request), "bright")
         with pytest.raises(WiringError, match="no fence"):
             await panel.request(LAMP.request, 1.0, timeout=WAIT_S, token=Token("x", 1))
-        other = route("edge", "lamp", "brightness", schema=Schema.int(), plane="write", variant="request")
+        other = route("edge", "lamp", "brightness", schema=Schema.bool(), plane="write", variant="request")
         with pytest.raises(SchemaMismatch):
-            await panel.request(other, 1, timeout=WAIT_S)
+            await panel.request(other, True, timeout=WAIT_S)
         text = route("edge", "lamp", "brightness", schema=Schema.str(), plane="write", variant="request")
         with pytest.raises(TooLarge):
             await panel.request(text, "x" * 600_000)

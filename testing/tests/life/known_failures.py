@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from testing.tests.life.actions.table import ACTIONS, Action
-from testing.tests.life.model.history import QUEUE, TABLE, TOTALS
+from testing.tests.life.model.history import TABLE, TOTALS
 from testing.tests.life.model.violation import Violation
 from testing.tests.life.plan import Plan, plan_of
 from testing.tests.life.world import Layout, only
@@ -66,13 +66,6 @@ _LIST: Final = (
         "not handled: summaries",
     ),
     KnownFailure(
-        "one_foreign_event_ends_queue",
-        "One stored event of another schema stops a queue for good, and every other reader of the route.",
-        "foreign_event",
-        "not handled: queue",
-        layout=only(QUEUE),
-    ),
-    KnownFailure(
         "expired_runs_are_not_counted",
         "Events that expire at the beginning of a producer's run are in no counter.",
         "events_of_a_new_run_expire",
@@ -110,12 +103,6 @@ _LIST: Final = (
         "new_partition_key",
         "wrong result: totals",
         layout=only(TOTALS),
-    ),
-    KnownFailure(
-        "window_after_schema_upgrade",
-        "The values in a saved window are read with the new schema, without conversion.",
-        "new_unit",
-        "wrong result: summaries",
     ),
     KnownFailure(
         "reader_after_a_rollback",

@@ -73,7 +73,9 @@ def _in_kilograms(old: NotedReading) -> KilogramReading:
 
 _FIRST: Final = Schema.of(Reading, name="reading")
 _NOTED: Final = Schema.of(NotedReading, name="reading", version=2).accepts(_FIRST)
-_KILOGRAMS: Final = Schema.of(KilogramReading, name="reading", version=3).accepts(_NOTED, _in_kilograms)
+_KILOGRAMS: Final = Schema.of(KilogramReading, name="reading", version=3).accepts(
+    _NOTED, _in_kilograms, keep_state=True
+)
 _RESULT: Final = Schema.of(Result, name="result")
 
 READINGS: Final[dict[Version, Route[Any]]] = {

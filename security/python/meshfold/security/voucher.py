@@ -40,6 +40,7 @@ class _Statement(msgspec.Struct, array_like=True):
     key_epochs: Annotated[bytes, msgspec.Meta(min_length=14, max_length=14)]
     token: int | None
     commitments: tuple[_Bytes32, _Bytes32]
+    description: bytes
 
 
 def _box(keys: Mapping[str, bytes], voters_pub: bytes, mirror: Address) -> bytes:
@@ -59,6 +60,8 @@ class Voucher:
     #: of a `latest` route: the highest fencing token that a writer had shown to the voters
     token: int | None
     commitments: Mapping[str, bytes]
+    #: of the schema of the frames; empty if the voters had none
+    description: bytes
     raw: bytes
 
     @staticmethod
@@ -72,6 +75,7 @@ class Voucher:
         token: int | None,
         voters_pub: bytes,
         mirror: Address,
+        description: bytes = b"",
     ) -> bytes:
         """Sign a voucher as a voter.
 
@@ -87,7 +91,7 @@ class Voucher:
         )
         signer = issuer.certificate.raw, issuer.trust.grant_root
         body = msgspec.msgpack.encode(
-            _Statement(*signer, address.text, producer, key_epochs, token, (meta, payload))
+            _Statement(*signer, address.text, producer, key_epochs, token, (meta, payload), description)
         )
         return body + issuer.sign(DOMAIN, body) + _box(keys, voters_pub, mirror)
 
@@ -113,6 +117,7 @@ class Voucher:
             unpack_vector(said.key_epochs),
             said.token,
             dict(zip("md", said.commitments, strict=True)),
+            said.description,
             raw,
         )
 

@@ -159,6 +159,7 @@ DROP_REASONS: Final = (
     "site_expired",
     "ahead",
     "dead_letter",
+    "schema",
 )
 REJECT_REASONS: Final = (
     "short",

@@ -38,6 +38,7 @@ def restore_checkpoint(graph: Kernel, store: Keyspace) -> list[str]:
     Install the operators first, then restore, then publish. Without a checkpoint this does nothing and returns an empty list.
 
     :raises WiringError: if a saved state does not fit the operator with its name; the operators before it are restored
+    :raises SchemaMismatch, DecodeError: if its values cannot be converted to the present schemas
     :raises StoreDamaged: if the stored data is not a checkpoint
     """
     data = store.get(("checkpoint", graph.name))

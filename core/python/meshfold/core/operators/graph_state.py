@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
-from meshfold._native import checkpoint_rows, operators
+from meshfold._native import checkpoint_rows, notes, operators
 from meshfold.core.errors import WiringError
-from meshfold.core.operators.operator import folds_of, restore_operator
+from meshfold.core.operators.operator import folds_of, restore_operator, saved_routes_of
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
@@ -32,21 +32,24 @@ def capture_state(graph: GraphBase, meanwhile: Callable[[], object] = int) -> Gr
     :raises WiringError: if the state of an operator cannot be saved, or inside an observer
     """
     once = functools.cache(meanwhile)
+    installed = functools.cache(lambda: notes(graph))
 
     def functions(number: int) -> list[bytes]:
         once()
-        return [fold.save() for fold in folds_of(graph, number)]
+        folds = [fold.save() for fold in folds_of(graph, number)]
+        return [*folds, saved_routes_of(graph, installed().get(number))]
 
     rows = checkpoint_rows(graph, functions)
     once()
     named = zip(_numbered(name for name, _ in rows), rows, strict=True)
-    return {name: msgspec.msgpack.encode(stages) for name, (_, stages) in named if any(stages)}
+    return {name: msgspec.msgpack.encode(stages) for name, (_, stages) in named if any(stages[:-1])}
 
 
 def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
     """Give the operators their state. Return the names in the state that are not installed.
 
     :raises WiringError: if a part does not fit the operator with its name; the operators before it are restored
+    :raises SchemaMismatch, DecodeError: if its values cannot be converted to the present schemas
     """
     installed = operators(graph)
     numbers = dict(

@@ -21,7 +21,7 @@ from meshfold._native import (
     set_note,
 )
 from meshfold.core.concurrency.closing import Closing
-from meshfold.core.errors import WiringError
+from meshfold.core.errors import MeshfoldError, WiringError
 from meshfold.core.kernel.async_functions import refuse_async
 from meshfold.core.kernel.edge import Edge, EdgeNote, sum_counters
 from meshfold.core.operators.stage import Fold
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from meshfold.core.kernel.queue_note import QueueNote
     from meshfold.core.model.route import Route
 
-__all__ = ("Installed", "Operator", "folds_of", "install", "restore_operator")
+__all__ = ("Installed", "Operator", "folds_of", "install", "restore_operator", "saved_routes_of")
 
 #: For each stage of Python functions, the functions and how each is called.
 Functions = Sequence[Sequence[tuple[str, Callable[..., Any]]]]
@@ -139,12 +139,14 @@ class Operator(Edge):
         return [
             *save_operator(self._graph, self._edge),
             *(fold.save() for fold in folds_of(self._graph, self._edge)),
+            saved_routes_of(self._graph, notes(self._graph).get(self._edge)),
         ]
 
     def restore(self, state: Sequence[bytes]) -> None:
         """Replace the state of all stages by a checkpoint.
 
         :raises WiringError: if the operator was closed, or the checkpoint does not fit its stages; the state is unchanged
+        :raises SchemaMismatch: if the schema of an input has changed in a way that needs a mapper; the state is unchanged
         """
         restore_operator(self._graph, self._edge, state)
 
@@ -157,19 +159,37 @@ def folds_of(graph: GraphBase, number: int) -> list[Fold]:
     return [call for run in installed.functions for _, call in run if isinstance(call, Fold)]
 
 
-def restore_operator(graph: GraphBase, number: int, state: Sequence[bytes]) -> None:
-    """Restore the state of an operator's stages, followed by the state of its functions.
+def saved_routes_of(graph: GraphBase, installed: object) -> bytes:
+    """Return the last part of the state of the operator with this note: its routes and their schemas."""
+    from meshfold.core.operators.saved_routes import save_routes
 
-    :raises WiringError: if the operator was closed, or the state does not fit its stages; the state is unchanged
+    return save_routes(graph, installed.routes if isinstance(installed, Installed) else ())
+
+
+def restore_operator(graph: GraphBase, number: int, state: Sequence[bytes]) -> None:
+    """Restore the state of an operator: that of its stages, that of its functions, and `saved_routes_of`.
+
+    Saved values are converted to the present schemas. After an error the state is unchanged.
+
+    :raises WiringError: if the operator was closed, or the state does not fit its stages
+    :raises SchemaMismatch, DecodeError: if the state cannot be converted
     """
+    from meshfold.core.operators.saved_routes import successors
+
+    installed = notes(graph).get(number)
+    routes = {}
+    if isinstance(installed, Installed) and state:
+        spec = installed.spec
+        inputs = {row["route"] for row in spec["inputs"]}
+        routes = successors(spec["name"], state[-1], installed.routes, inputs)
     folds = folds_of(graph, number)
-    own = max(len(state) - len(folds), 0)
+    own = max(len(state) - 1 - len(folds), 0)
     before = [fold.save() for fold in folds]
     try:
-        for fold, data in zip(folds, state[own:], strict=False):
+        for fold, data in zip(folds, state[own:-1], strict=False):
             fold.load(data)
-        load_operator(graph, number, list(state[:own]))
-    except WiringError:
+        load_operator(graph, number, list(state[:own]), routes)
+    except MeshfoldError:
         for fold, data in zip(folds, before, strict=True):
             fold.load(data)
         raise

@@ -40,6 +40,7 @@ Result = TypeVar("Result")
 Text: TypeAlias = str
 Bytes: TypeAlias = bytes
 Integer: TypeAlias = int
+Boolean: TypeAlias = bool
 Compress = Literal["never", "safe"]
 MergeRule = Literal["last_writer", "max", "union", "counter"]
 #: Converters that one schema remembers.
@@ -321,7 +322,13 @@ class Schema(Generic[T]):
                 schema=self.name,
             ) from None
 
-    def accepts(self, older: Schema[Old] | type[Old], mapper: Callable[[Old], T] | None = None) -> Schema[T]:
+    def accepts(
+        self,
+        older: Schema[Old] | type[Old],
+        mapper: Callable[[Old], T] | None = None,
+        *,
+        keep_state: Boolean = False,
+    ) -> Schema[T]:
         """Return a copy of this schema that also accepts events of another version.
 
         They are converted when they enter a graph. The identity of the schema stays the same. Versions that `older` accepts
@@ -342,6 +349,9 @@ class Schema(Generic[T]):
 
         :param older: the schema of the events, or its type
         :param mapper: converts a value of `older` to a value of this schema. If it raises, the event is rejected
+        :param keep_state: let operators go on with a state that was saved with `older`. The mapper converts the values that wait in
+            windows and joins. Sums, keys and the states of functions stay as they are, so they must still be right. By default
+            such a state is refused. Not for scalars
         :raises SchemaMismatch: with reason `compat` if the versions are not compatible without a mapper, or `older` is
             registered already
         """
@@ -349,7 +359,7 @@ class Schema(Generic[T]):
 
         schema: Schema[Any] = older if isinstance(older, Schema) else Schema.of(older)
         accepting = copy.copy(self)
-        accepting.upcasters = register(self, self.upcasters, schema, mapper)
+        accepting.upcasters = register(self, self.upcasters, schema, mapper, keep_state=keep_state)
         return accepting
 
     def merged(self, rule: MergeRule) -> Schema[T]:

@@ -15,7 +15,15 @@ from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch
 from meshfold.core.schema.changes import compare
 from meshfold.core.schema.codec import Codec, identity_of, said
 
-__all__ = ("Convert", "Upcaster", "check_successor", "find_converter", "register", "rewrite_payloads")
+__all__ = (
+    "Convert",
+    "Upcaster",
+    "check_successor",
+    "find_converter",
+    "keeps_state_of",
+    "register",
+    "rewrite_payloads",
+)
 
 #: Largest number of other schemas that one schema accepts, including indirect ones.
 UPCASTERS_MAX: Final = 64
@@ -31,6 +39,7 @@ class Version(Protocol):
     kind: str
     name: str
     version: int
+    description: bytes
     codec: Codec | None
     upcasters: dict[bytes, Upcaster]
 
@@ -48,6 +57,8 @@ class Upcaster:
 
     schema: Version
     mapper: Callable[[Any], Any]
+    #: whether what operators have computed from its values stays right
+    keeps_state: bool
 
     def upcast(self, to: Version, data: bytes) -> bytes:
         """Return the bytes of the converted value.
@@ -68,7 +79,12 @@ class Upcaster:
 
 
 def register(
-    to: Version, known: dict[bytes, Upcaster], older: Version, mapper: Callable[[Any], Any] | None
+    to: Version,
+    known: dict[bytes, Upcaster],
+    older: Version,
+    mapper: Callable[[Any], Any] | None,
+    *,
+    keep_state: bool,
 ) -> dict[bytes, Upcaster]:
     """Return `known` with one more schema, and with the schemas that it accepts itself.
 
@@ -79,12 +95,18 @@ def register(
         raise _refused(to, older, "it is the schema itself", "give the newer one a higher version")
     if older.id in known:
         raise _refused(to, older, "it is registered already", "keep one of the two")
+    if keep_state and mapper is not None and older.codec is None:
+        why = "operators save a scalar without its route, so they cannot convert it"
+        raise _refused(to, older, why, "leave out keep_state")
+    keeps_state = keep_state or mapper is None
     step = mapper or _without_mapper(to, older)
     updated = dict(known)
-    updated[older.id] = Upcaster(older, step)
+    updated[older.id] = Upcaster(older, step, keeps_state)
     for identity, way in older.upcasters.items():
         if identity != to.id and identity not in updated:
-            updated[identity] = Upcaster(way.schema, _chain(way.mapper, step))
+            updated[identity] = Upcaster(
+                way.schema, _chain(way.mapper, step), way.keeps_state and keeps_state
+            )
     if len(updated) > UPCASTERS_MAX:
         raise _refused(
             to, older, f"more than {UPCASTERS_MAX} versions", "drop versions nobody sends any more"
@@ -134,16 +156,26 @@ def find_converter(
     for way in to.upcasters.values():
         if not compare(way.schema.descriptor(), written).obstacles:
             return _chain(partial(way.schema.adapt, build(written)), partial(way.upcast, to))
-    found = said(f"{written['name']} v{written['version']}")
+    writer = said(f"{written['name']} v{written['version']}")
     is_newer = written["version"] > to.version
     raise SchemaMismatch(
-        f"{to.name} v{to.version} does not read {found}: {said('; '.join(obstacles))}",
+        f"{to.name} v{to.version} does not read {writer}: {said('; '.join(obstacles))}",
         fix="upgrade this program" if is_newer else "convert its values: schema.accepts(Older, mapper)",
         reason="compat",
         expected=f"{to.name} v{to.version}",
-        found=found,
+        found=writer,
         newer=is_newer,
     )
+
+
+def keeps_state_of(to: Version, written: dict[str, Any]) -> bool:
+    """Return whether what was computed from values of the schema with a descriptor stays right for `to`."""
+    if (way := to.upcasters.get(identity_of(written))) is not None:
+        return way.keeps_state
+    if not compare(to.descriptor(), written).obstacles:
+        return True
+    ways = (way for way in to.upcasters.values() if not compare(way.schema.descriptor(), written).obstacles)
+    return next((way.keeps_state for way in ways), False)
 
 
 def check_successor(route: str, new: dict[str, Any], earlier: Iterable[dict[str, Any]]) -> None:

@@ -52,6 +52,8 @@ class LiveAccounts:
         self._lost_heads: dict[Producer, int] = {}
         #: events that were counted as lost, and then came with the retained values
         self._refetched: Counter[Producer] = Counter()
+        #: events that arrived with a schema that the route does not read; the inlet counts them as lost
+        self._unreadable: Counter[Producer] = Counter()
         #: the events of incarnations that were forgotten
         self._former_delivered = 0
         self._former_dropped: Counter[str] = Counter()
@@ -68,6 +70,18 @@ class LiveAccounts:
         """Count lost events that came with the retained values."""
         self._refetched[producer] += events
 
+    def unreadable(self, producer: Producer, first_seq: int, last_seq: int) -> None:
+        """Count events that have arrived with a schema that the route does not read."""
+        self._inlet.expect(*producer, first_seq - 1)
+        self._unreadable[producer] += max(0, last_seq - max(first_seq - 1, self._inlet.last_seq(*producer)))
+        self._inlet.expect(*producer, last_seq)
+
+    def _dropped(self, producer: Producer, by_inlet: dict[str, int]) -> Counter[str]:
+        dropped = Counter(by_inlet)
+        unreadable = min(self._unreadable[producer], dropped["link_loss"])
+        dropped.update(link_loss=-unreadable, schema=unreadable)
+        return +dropped
+
     def crashed(self, producer: Producer) -> None:
         """Note that an incarnation may have sent more than its last tally says."""
         if producer in self._tallies:
@@ -75,11 +89,12 @@ class LiveAccounts:
 
     def totals(self) -> tuple[int, dict[str, int]]:
         """Over all producers: the events that were delivered, and those that were dropped by reason."""
-        total = sum_counters([producer.counters for producer in self._inlet.producers()])
-        heads = Counter(link_loss=sum(self._lost_heads.values()))
-        return total.delivered + self._former_delivered, dict(
-            Counter(total.dropped) + heads + self._former_dropped
-        )
+        delivered = self._former_delivered
+        dropped = Counter(link_loss=sum(self._lost_heads.values())) + self._former_dropped
+        for known in self._inlet.producers():
+            delivered += known.counters.delivered
+            dropped += self._dropped(Producer(known.producer, known.incarnation), known.counters.dropped)
+        return delivered, dict(dropped)
 
     def rows(self, reader: str, keyless: Keyless) -> list[FlowRow]:
         """A row for each incarnation of a producer."""
@@ -102,7 +117,10 @@ class LiveAccounts:
         for known in former[: max(0, len(tracked) - TRACKED_MAX)]:
             producer = Producer(known.producer, known.incarnation)
             self._former_delivered += known.counters.delivered
-            self._former_dropped.update(known.counters.dropped, link_loss=self._lost_heads.pop(producer, 0))
+            self._former_dropped.update(
+                self._dropped(producer, known.counters.dropped), link_loss=self._lost_heads.pop(producer, 0)
+            )
+            del self._unreadable[producer]
             del self._refetched[producer]
             forget_producer(self._graph, self._route, *producer)
 
@@ -121,7 +139,7 @@ class LiveAccounts:
         self, reader: str, producer: Producer, counters: Any, last_seq: int, keyless: Keyless
     ) -> FlowRow:
         tally = self._tallies.get(producer)
-        lost = dict(counters.dropped)
+        lost = dict(self._dropped(producer, counters.dropped))
         head = self._lost_heads.get(producer, 0)
         lost["link_loss"] = lost.get("link_loss", 0) + head
         offered = counters.offered

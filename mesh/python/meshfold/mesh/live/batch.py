@@ -40,6 +40,8 @@ class Batch(msgspec.Struct, frozen=True):
     late: bool = False
     #: the hybrid clock of its writer when it was sealed
     hlc: int = 0
+    #: of the schema with `schema_id`; empty in a live batch, and if nobody has described it
+    description: bytes = b""
 
     @property
     def last_seq(self) -> int:

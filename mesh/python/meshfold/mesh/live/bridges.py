@@ -182,7 +182,7 @@ class Bridges:
         return self._uses
 
     def _live_uses(self) -> list[str]:
-        return [bridge.use for bridge in self.incoming.values() if bridge.state not in ("closed", "failed")]
+        return [bridge.use for bridge in self.incoming.values() if bridge.listens]
 
     def tallies(self) -> list[Tally]:
         """The counters of all shared routes. It is the same list for as long as they stay the same; do not change it."""

@@ -16,6 +16,7 @@ from meshfold.mesh.live.incoming import IncomingBridge
 from meshfold.mesh.live.outgoing import OutgoingBridge
 from meshfold.mesh.live.retained_client import RetainedClient
 from meshfold.mesh.live.sealing_rule import SealingRule
+from meshfold.mesh.live.shared_schemas import SharedSchemas
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.records import Records
@@ -61,6 +62,7 @@ class BridgeFactory:
         self._retained = retained
         self._audience = audience
         self._announcer = announcer
+        self._schemas = SharedSchemas(me.store.restart_state)
 
     def share(
         self,
@@ -70,10 +72,12 @@ class BridgeFactory:
         flow: FlowPolicy | None,
         *,
         on_demand: bool = False,
+        stored: bool = False,
     ) -> OutgoingBridge:
         """Share a route, or return its open bridge. See `Node.share`.
 
         :param on_demand: whether a new bridge sends nothing before a live reader is known
+        :param stored: whether the route is durable, so that the voters check its schema
         """
         known = self._bridges.outgoing.get(route.address)
         if known is not None and known.state != "closed":
@@ -97,6 +101,8 @@ class BridgeFactory:
         self._trust.require(Action.OWN, route)
         self._policy_sync.require_fresh()
         self._bridges.check_room_to_share(route)
+        if not stored and route.addr.layer != "internal":
+            self._schemas.admit(route)
         bridge = OutgoingBridge(
             self._me,
             self._trust,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from meshfold._native import wall_ns
-from meshfold.core import Graph, Inlet, Route
+from meshfold.core import Event, Graph, Inlet, Route
 from meshfold.core.errors import (
     DecodeError,
     SchemaMismatch,
@@ -53,7 +53,10 @@ class Feed:
         self.intake = Intake(route, reject)
 
     def push(self, opened: Opened, taints: Sequence[Taint]) -> InletReceipt | None:
-        """Push a batch of events into the graph. Return None if it is refused."""
+        """Push a batch of events into the graph. Return None if it is refused.
+
+        :raises SchemaMismatch: if the route does not read its schema; its events are counted as dropped
+        """
         header = opened.header
         batch = Batch(
             seq=0,
@@ -73,6 +76,10 @@ class Feed:
             self._reject("batch", self._route.text)
         except SchemaMismatch:
             self._reject("schema", self._route.text)
+            self._accounts.unreadable(
+                Producer(batch.producer, batch.incarnation), batch.first_seq, batch.last_seq
+            )
+            raise
         except (WouldBlock, TaintExceeded):
             # The inlet is full because its readers are slow, or the route does not allow the events' taints. The events become a
             # gap in the sender's numbers, and count as lost on the link.
@@ -122,6 +129,10 @@ class Feed:
             attach = self._inlet.attach_seq(*producer)
             fetched = sum(first <= event.seq < attach for event in events)
             self._accounts.lost_head(producer, max(0, attach - first - fetched))
+
+    def latest(self) -> Event[Any] | None:
+        """The newest event of the route in the graph."""
+        return self._graph.latest(self._route)
 
     def _not_latest(self, producer: Producer, numbers: set[int]) -> set[int]:
         """Return those event numbers of a producer that are not the latest of a key in this graph."""

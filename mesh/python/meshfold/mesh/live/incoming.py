@@ -24,6 +24,7 @@ from meshfold.mesh.live.catch_up import CatchUp, Producer
 from meshfold.mesh.live.credit_sender import CreditSender
 from meshfold.mesh.live.feed import Feed
 from meshfold.mesh.live.frame_gate import FrameGate
+from meshfold.mesh.live.mismatches import Mismatches
 from meshfold.mesh.live.pause import Pause
 from meshfold.mesh.live.rate import RateMeter
 from meshfold.mesh.live.retained_client import Retained, RetainedClient
@@ -76,7 +77,6 @@ class IncomingBridge(Bridge):
         self._trust = trust
         self._sealing = sealing
         self._connection = connection
-        self._graph = graph
         self._clock = me.clock
         self._on_end = on_end
         self._subscription: Subscribed | None = None
@@ -88,6 +88,7 @@ class IncomingBridge(Bridge):
         #: how often it came again
         self._unchanged = 0
         self._pause = Pause()
+        self._mismatches = Mismatches(self._scope)
         self._gate = FrameGate(
             me,
             sealing.opener,
@@ -105,7 +106,7 @@ class IncomingBridge(Bridge):
             graph, self._clock, route, self.inlet, self._accounts, reject, with_payloads=form == "d"
         )
         self._credit = CreditSender(
-            self._graph,
+            graph,
             route,
             self.inlet,
             scope=self._scope,
@@ -134,7 +135,7 @@ class IncomingBridge(Bridge):
         """Fetch retained values. Their `began` is kept only if the first frame should have arrived here."""
         self._accounts.make_room()
         reading_ms = self._clock.mono_ms() - self._subscribed_ms
-        retained = await client.fetch(owner, self.route.address, self.form, after)
+        retained = await client.fetch(owner, self.route, self.form, after)
         # Metadata is sent only after a reader has asked for it.
         if retained.began is not None and (retained.began.age_ms >= reading_ms or self.form == "m"):
             retained.began = None
@@ -153,8 +154,29 @@ class IncomingBridge(Bridge):
 
     def _check_ready(self, producer: Producer) -> None:
         """Become ready if the frames of a producer are accepted and delivered as they arrive."""
-        if self._catch_up.follows(producer) and self._gate.accepts(producer):
-            self._become_ready()
+        readable = producer not in self._mismatches and self._catch_up.follows(producer)
+        if readable and self._gate.accepts(producer):
+            self._on_readable(producer)
+
+    @property
+    def listens(self) -> bool:
+        """Whether it wants frames. After a mismatch of schemas it does, because the producer may be upgraded."""
+        if self._state == "failed":
+            return not self._broken and isinstance(self._failure, SchemaMismatch)
+        return self._state != "closed"
+
+    def _on_readable(self, producer: Producer) -> None:
+        if self._mismatches:
+            self._mismatches.replaced(producer.tag)
+        if self._state == "failed" and self.listens:
+            self._recover()
+        self._become_ready()
+
+    def _on_mismatch(self, producer: Producer, error: SchemaMismatch) -> None:
+        """A bridge that was never ready fails, until it has a producer that it can read."""
+        self._mismatches.add(producer, error)
+        if self._state == "starting":
+            self._fail(error)
 
     def _on_arrival(self, message: Message) -> None:
         if self._pause.is_on:
@@ -190,18 +212,35 @@ class IncomingBridge(Bridge):
         self._pause.end()
 
     def _push(self, opened: Opened, taints: Sequence[Taint]) -> None:
-        taken = self._feed.push(opened, taints)
+        header = opened.header
+        producer = Producer(header.sender_tag, header.incarnation)
+        try:
+            taken = self._feed.push(opened, taints)
+        except SchemaMismatch as error:
+            if self._feed.intake.converters.knows(header.schema_id):
+                self._on_mismatch(producer, error)
+            else:
+                self._settled = None
+            return
         if taken is None:
             return
-        producer = Producer(opened.header.sender_tag, opened.header.incarnation)
         if taken.lost:
             self._catch_up.lost(producer, taken.first_seq - taken.lost - 1)
         self._credit.received(*producer, len(opened.payload or b""))
-        self._become_ready()
+        if self._state != "ready" or self._mismatches:
+            self._on_readable(producer)
 
     def _push_retained(
         self, producer: Producer, retained: Retained, next_seq: int, taints: Sequence[Taint]
     ) -> None:
+        try:
+            self._feed.intake.converters.find(retained.schema_id, retained.description)
+        except SchemaMismatch as error:
+            self._on_mismatch(producer, error)
+            retained.events = []
+            retained.began = None
+        else:
+            self._mismatches.ended(producer)
         self._feed.push_retained(
             producer, retained, next_seq, taints, follows=self._catch_up.follows(producer)
         )
@@ -228,17 +267,11 @@ class IncomingBridge(Bridge):
         return False
 
     def _apply(self, producer: Producer, tally: Tally) -> None:
-        if self._state == "starting" and not self._feed.intake.reads(tally.schema_id):
-            self._fail(
-                SchemaMismatch(
-                    f"{self.route.text} is shared with another schema than the one declared here",
-                    fix="declare the route with the producer's schema (`meshfold route show` prints it), or accept it",
-                    route=self.route.text,
-                    expected=self.route.schema.name,
-                    found=tally.schema_name,
-                )
-            )
-            return
+        if self._catch_up.follows(producer) and not self._feed.intake.converters.knows(tally.schema_id):
+            what = f"{self.route.text} is shared with another schema, {tally.schema_name}, which is not described"
+            self._mismatches.add(producer, SchemaMismatch(what, route=self.route.text))
+            # The description comes with the retained values.
+            self._catch_up.lost(producer, 0)
         self._accounts.keep(producer, tally)
         self._catch_up.heartbeat(producer)
         self._count_lost(producer)
@@ -274,6 +307,8 @@ class IncomingBridge(Bridge):
         self._settled = None
         self._catch_up.ended(producer)
         self._credit.ended(*producer)
+        if self._state != "failed":
+            self._mismatches.ended(producer)
         if not clean:
             self._accounts.crashed(producer)
 
@@ -290,7 +325,7 @@ class IncomingBridge(Bridge):
 
     def latest(self) -> Event[Any] | None:
         """The newest event of the route in this graph."""
-        return self._graph.latest(self.route)
+        return self._feed.latest()
 
     @property
     def rate(self) -> RateMeter:

@@ -13,10 +13,11 @@ from typing import Any
 
 from meshfold._native import batch_events
 from meshfold.core import Event, Inlet, Route
-from meshfold.core.errors import DecodeError, SchemaMismatch
+from meshfold.core.errors import DecodeError
 from meshfold.core.links.inlet import InletReceipt
 from meshfold.core.model.registry import Taint
 from meshfold.core.schema import rewrite_payloads
+from meshfold.mesh.base.converters import Converters
 from meshfold.mesh.live.batch import Batch
 
 __all__ = ("Intake",)
@@ -31,45 +32,33 @@ class Intake:
     def __init__(self, route: Route[Any], reject: Callable[[str, str], object]) -> None:
         self.route = route
         self._reject = reject
+        self.converters = Converters(route)
         #: what every event of this route gets
         self.taints: tuple[Taint, ...] = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
 
-    def reads(self, schema_id: bytes) -> bool:
-        """Return whether the route has this schema, or converts events of it."""
-        schema = self.route.schema
-        return schema_id == schema.id or schema_id in schema.upcasters
-
-    def convert(self, schema_id: bytes, payload: bytes | None) -> bytes | None:
+    def convert(self, schema_id: bytes, payload: bytes | None, description: bytes = b"") -> bytes | None:
         """Return a payload section in the route's schema. A value that cannot be converted is left out, and rejected.
 
         :raises SchemaMismatch: if the route does not read that schema
         """
-        schema = self.route.schema
-        if schema_id == schema.id:
+        if schema_id == self.route.schema.id:
             return payload
-        if not self.reads(schema_id):
-            raise SchemaMismatch(
-                f"{self.route.text} has events of another schema than the one declared here",
-                fix="declare the route with that schema, or accept it as an older version",
-                route=self.route.text,
-                expected=schema.name,
-                found=schema_id.hex(),
-            )
+        convert = self.converters.find(schema_id, description)
 
-        def upcast(data: bytes) -> bytes | None:
+        def convert_or_reject(data: bytes) -> bytes | None:
             try:
-                return schema.upcast(schema_id, data)
+                return convert(data)
             except DecodeError:
                 self._reject("schema", self.route.text)
                 return None
 
-        return None if payload is None else rewrite_payloads(payload, upcast)
+        return None if payload is None else rewrite_payloads(payload, convert_or_reject)
 
     def push(self, inlet: Inlet, batch: Batch, taints: Sequence[Taint] = ()) -> InletReceipt:
         """Push a batch into a graph. Raises as `convert` and `Inlet.push`."""
         return inlet.push(
             batch.meta,
-            self.convert(batch.schema_id, batch.payload),
+            self.convert(batch.schema_id, batch.payload, batch.description),
             producer=batch.producer,
             incarnation=batch.incarnation,
             taints=self._taints_of(batch, taints),
@@ -81,7 +70,7 @@ class Intake:
         :raises SchemaMismatch: as `convert`
         :raises DecodeError: if the sections are not a batch
         """
-        payload = self.convert(batch.schema_id, batch.payload)
+        payload = self.convert(batch.schema_id, batch.payload, batch.description)
         all_taints = list(self._taints_of(batch, taints))
         events = batch_events(self.route, batch.meta, payload, batch.producer, batch.incarnation, all_taints)
         return events[batch.seen :]

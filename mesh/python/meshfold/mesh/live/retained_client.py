@@ -9,8 +9,9 @@ import asyncio
 import struct
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
+from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportTimeout
 from meshfold.mesh.member.directory import Directory
@@ -60,6 +61,8 @@ class Retained:
     #: the incarnation of the owner that published them
     incarnation: bytes = b""
     schema_id: bytes = b""
+    #: of that schema, if the reader has another one
+    description: bytes = b""
     #: events from this number on are sent live
     next_seq: int = 1
     #: in the order of their numbers
@@ -75,6 +78,8 @@ class _Fetch:
     address: str
     form: Literal["d", "m"]
     after: int
+    #: of the reader
+    schema_id: bytes
     result: asyncio.Future[Retained]
     deadline: float
     retained: Retained = field(default_factory=Retained)
@@ -96,6 +101,7 @@ class _Fetch:
         for part in row.parts:
             self._add(part)
         self.retained.schema_id = row.schema_id
+        self.retained.description = row.description
         self.retained.next_seq = max(1, row.next_seq)
         if row.began is not None:
             self.retained.began = Beginning(max(1, row.began.first_seq), row.began.age_ms)
@@ -118,7 +124,7 @@ class _Fetch:
 
     def query(self) -> WantedRoute:
         """Its entry in the next query."""
-        return WantedRoute(self.address, self.form, self.after, self.part_seq, len(self.part))
+        return WantedRoute(self.address, self.form, self.after, self.part_seq, len(self.part), self.schema_id)
 
     def fail(self, error: MeshfoldError) -> None:
         """End it with an error."""
@@ -135,7 +141,9 @@ class RetainedClient:
         self._queues: dict[bytes, deque[_Fetch]] = {}
         self._scope = scope
 
-    async def fetch(self, owner: bytes, address: str, form: Literal["d", "m"], after: int = 0) -> Retained:
+    async def fetch(
+        self, owner: bytes, route: Route[Any], form: Literal["d", "m"], after: int = 0
+    ) -> Retained:
         """Fetch the newest event of every key of a route from the owner with this tag.
 
         :param form: `d` for whole events, `m` for metadata only
@@ -145,7 +153,9 @@ class RetainedClient:
         :raises FrameRejected: if the answer is malformed or not authentic
         """
         loop = asyncio.get_running_loop()
-        fetch = _Fetch(address, form, after, loop.create_future(), loop.time() + FETCH_S)
+        fetch = _Fetch(
+            route.address, form, after, route.schema.id, loop.create_future(), loop.time() + FETCH_S
+        )
         queue = self._queues.get(owner)
         if queue is None:
             queue = self._queues[owner] = deque()

@@ -9,6 +9,7 @@ from meshfold._native import pack_newest
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Decision
+from meshfold.mesh.base.converters import sent_description
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.outgoing import OutgoingBridge
 from meshfold.mesh.member.route_claims import USES, parse_address
@@ -76,15 +77,20 @@ class RetainedServer:
         if bridge is None or bridge.state == "closed":
             return RetainedRoute(denied=f"{self._me.name} does not share {address.short}"), 0
         bridge.reader_asked(metadata=action is Action.META_READ)
+        schema = bridge.route.schema
+        description = b"" if query.schema_id == schema.id else sent_description(schema)
+        if description and left <= 0:
+            return RetainedRoute(more=True), 0
         page = self._page(sender, query, bridge, left) if bridge.sends_retained else _Page([], False, 0)
         row = RetainedRoute(
-            schema_id=bridge.route.schema.id,
+            schema_id=schema.id,
+            description=description,
             parts=page.parts,
             next_seq=bridge.next_seq,
             more=page.more,
             began=bridge.beginning(),
         )
-        return row, page.size
+        return row, page.size + len(description)
 
     def _page(self, sender: Identity, query: WantedRoute, bridge: OutgoingBridge, left: int) -> _Page:
         action = USES[query.form]

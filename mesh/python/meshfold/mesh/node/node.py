@@ -243,6 +243,8 @@ class Node:
         :raises ConfigError: if `grace` is too short or too long
         :raises NoQuorum: if no voter was heard within the mesh's grace period
         :raises GrantDenied: if this node holds no grant with OWN on the route
+        :raises SchemaMismatch: if the schema is not compatible with one of the same version that the route was shared with. On a
+            durable route the voters find that, so `ready` raises it
         :raises WiringError: if an option does not fit the contract, the route takes no requests and has a fence, a bridge does not
             support the flow, or this node has shared 16,384 routes
         """

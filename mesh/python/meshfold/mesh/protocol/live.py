@@ -6,6 +6,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold.mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold.mesh.protocol.call import Call, Count, Record
 from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX, Page, RouteName
 
@@ -40,6 +41,8 @@ class WantedRoute(Record, frozen=True, omit_defaults=True):
     #: number of an event that the reader has in part, and how many bytes of it
     part_seq: Count = 0
     part_bytes: Count = 0
+    #: a schema that the reader needs no description of
+    schema_id: bytes = b""
 
 
 class RetainedQuery(Record, frozen=True):
@@ -71,6 +74,8 @@ class RetainedRoute(Record, frozen=True, omit_defaults=True):
     #: why the reader gets none; empty if it may read the route
     denied: str = ""
     schema_id: bytes = b""
+    #: of that schema, unless the query has named it
+    description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)] = b""
     parts: list[EventPart] = msgspec.field(default_factory=list[EventPart])
     #: events from this number on are sent live
     next_seq: Count = 1

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from meshfold.core.errors import FrameRejected, MeshfoldError
+from meshfold.mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold.mesh.protocol.call import Count
 from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.paging import Page, RouteName
@@ -157,6 +158,8 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     #: seconds that the owner may wait for the device
     wait_s: float
     grants: list[bytes] = []
+    #: of the schema with the id `schema`
+    description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)] = b""
     key: str | None = None
     #: ns
     time: Annotated[int, msgspec.Meta(ge=TIME_NS_MIN, le=TIME_NS_MAX)] | None = None

@@ -22,6 +22,7 @@ __all__ = (
     "DURABLE_PROVE",
     "DURABLE_PURGE",
     "DURABLE_ROUTES",
+    "DURABLE_SCHEMA",
     "DURABLE_STATE",
     "DURABLE_STORE",
     "DURABLE_TRIM",
@@ -31,12 +32,14 @@ __all__ = (
     "Acknowledge",
     "Anchor",
     "AskGeneration",
+    "AskSchema",
     "AskState",
     "CheckStream",
     "Checked",
     "ChunkWriter",
     "Declare",
     "Declared",
+    "Described",
     "FetchChunk",
     "FollowRoutes",
     "Following",
@@ -121,6 +124,8 @@ class Declared(Record, frozen=True):
     generation: str
     #: authenticates the labels of this writer
     ticket: bytes
+    #: the schema that the voters have admitted
+    schema_id: bytes = b""
 
 
 class FollowRoutes(Record, frozen=True):
@@ -167,6 +172,19 @@ class StateAnswer(Record, frozen=True):
     """Contract, retention and usage of a route; None if it is not durable."""
 
     state: RouteState | None
+
+
+class AskSchema(Record, frozen=True):
+    """The query `durable_schema`."""
+
+    route: str
+    schema_id: _Tag
+
+
+class Described(Record, frozen=True):
+    """The description of a schema that a route was declared with; empty if the voters have none."""
+
+    description: bytes
 
 
 class ListRoutes(Record, frozen=True):
@@ -371,6 +389,15 @@ DURABLE_STATE: Final = Call(
     "durable_state",
     AskState,
     StateAnswer,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_SCHEMA: Final = Call(
+    "durable_schema",
+    AskSchema,
+    Described,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,

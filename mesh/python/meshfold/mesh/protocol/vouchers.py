@@ -28,6 +28,8 @@ class Vouch(ChangeRequest, frozen=True):
     #: the route's fencing token; a new one needs a new voucher
     token: int = 0
     voucher: bytes = b""
+    #: of the frames; the voucher describes that schema
+    schema_id: bytes = b""
 
 
 class Vouched(Record, frozen=True):

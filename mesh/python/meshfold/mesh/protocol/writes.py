@@ -18,5 +18,9 @@ class WriteOutcome(Record, frozen=True, omit_defaults=True):
     write: str
     #: that of the device's first acknowledgement; else `reported` if it published a report; else `taken`
     state: WriteState
-    #: the last value that the device reported, encoded with the schema of the request
+    #: the last value that the device reported, and the id and the description of its schema
     value: bytes | None = None
+    schema_id: bytes = b""
+    description: bytes = b""
+    #: whether that is another schema than the owner's requests have, because the device reports another quantity
+    observed: bool = False

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshfold.core import Event, Graph, Route
 from meshfold.core.concurrency.scope import Scope
+from meshfold.mesh.base.converters import sent_description
 from meshfold.mesh.protocol.writes import WriteOutcome, WriteState
 
 if TYPE_CHECKING:
@@ -104,16 +105,19 @@ class DeviceReplies:
 
     def _outcome_of(self, write: str, events: list[Event[Any]]) -> WriteOutcome:
         state: WriteState = "reported" if events else "taken"
-        value = None
+        report = None
         ack = None if self._shadow is None else self._shadow.binding.ack
         for event in events:
             if ack is not None and event.route.address == ack.address:
                 if state == "reported":
                     state = "acknowledged" if event.value else "refused"
-            # A device may report another quantity than it is asked for, such as a position for a speed.
-            elif event.route.schema.id == self._route.schema.id and (payload := event.payload) is not None:
-                value = payload
-        return WriteOutcome(write, state, value)
+            elif event.payload is not None:
+                report = event
+        if report is None:
+            return WriteOutcome(write, state)
+        schema = report.route.schema
+        observed = schema.id != self._route.schema.id
+        return WriteOutcome(write, state, report.payload, schema.id, sent_description(schema), observed)
 
     def close(self) -> None:
         """Stop observing, until the next `expect`."""

@@ -11,11 +11,20 @@ import msgspec
 from msgspec import structs
 
 from meshfold.consensus import Token
-from meshfold.core import Address, Event, Route
+from meshfold.core import Address, Event, Route, Schema
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import ConfigError, FrameRejected, TransportTimeout, WiringError
+from meshfold.core.errors import (
+    ConfigError,
+    DecodeError,
+    FrameRejected,
+    MeshfoldError,
+    SchemaMismatch,
+    TransportTimeout,
+    WiringError,
+)
 from meshfold.core.model.arguments import check_size
 from meshfold.core.model.registry import Action
+from meshfold.mesh.base.converters import Converters, sent_description
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
@@ -49,8 +58,24 @@ class WriteAnswer(Generic[T]):
     #: name of the node that accepted it
     owner: str
     state: WriteState
-    #: the value that the device reported because of the request; None if there was none in time, or of another schema
-    value: T | None = None
+    _value: T | None = None
+    _unreadable: MeshfoldError | None = None
+
+    @property
+    def value(self) -> T | None:
+        """The value that the device reported because of the request; None if there was none in time.
+
+        If the binding has an `observation_schema`, the value has that schema, and a JSON record is a dict.
+
+        :raises SchemaMismatch, DecodeError: if the caller's schema cannot read it. The request was written all the same
+        """
+        if self._unreadable is not None:
+            raise self._unreadable.with_traceback(None)
+        return self._value
+
+    def __repr__(self) -> str:
+        value = "unreadable" if self._unreadable else repr(self._value)
+        return f"WriteAnswer(write={self.write!r}, owner={self.owner!r}, state={self.state!r}, value={value})"
 
 
 def check_request_route(r: Route[Any]) -> None:
@@ -115,6 +140,7 @@ class WriteClient:
         write = Write(
             schema=r.schema.id,
             value=data,
+            description=sent_description(r.schema),
             wait_s=timeout_s * OWNER_SHARE,
             grants=[grant.raw for grant in self._me.grants.values()],
             key=key,
@@ -205,5 +231,15 @@ def _decode(document: msgspec.Raw, owner: Identity) -> WriteOutcome:
 
 
 def _read(r: Route[T], outcome: WriteOutcome, owner: Identity) -> WriteAnswer[T]:
-    value = None if outcome.value is None else r.schema.decode(outcome.value)
-    return WriteAnswer(outcome.write, owner.name, outcome.state, value)
+    try:
+        return WriteAnswer(outcome.write, owner.name, outcome.state, _reported(r, outcome))
+    except (SchemaMismatch, DecodeError) as error:
+        return WriteAnswer(outcome.write, owner.name, outcome.state, None, error)
+
+
+def _reported(r: Route[Any], outcome: WriteOutcome) -> Any:
+    if outcome.value is None:
+        return None
+    if outcome.observed:
+        return Schema.from_description(outcome.description).decode(outcome.value)
+    return r.schema.decode(Converters(r).find(outcome.schema_id, outcome.description)(outcome.value))

@@ -26,11 +26,11 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import (
     Fenced,
     MeshfoldError,
-    SchemaMismatch,
     WiringError,
 )
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.ports import Message
+from meshfold.mesh.base.converters import Converters
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.sealing import Sealing
@@ -86,6 +86,7 @@ class WriteServer:
         self._refusals = refusals
         self._graph = me.graph
         self._route = route
+        self._converters = Converters(route)
         self._fence = fence
         #: the last leader that was verified; its next request needs no signature check
         self._leader: _Leader | None = None
@@ -183,13 +184,6 @@ class WriteServer:
                 size_bytes = len(write.value)
                 now_ns = self._me.clock.mono_ns()
                 self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
-        if write.schema != self._route.schema.id:
-            raise SchemaMismatch(
-                f"{self._route.text} takes {self._route.schema.name} {self._route.schema.id.hex()}",
-                fix="`meshfold route show` prints the schema",
-                expected=self._route.schema.id.hex(),
-                found=write.schema.hex(),
-            )
 
     def _check_leadership(self, writer: Identity, write: Write) -> None:
         """Return if the request has no token, or the writer won it."""
@@ -208,9 +202,10 @@ class WriteServer:
     def _publish(self, write: Write) -> Event[Any]:
         begun_s = perf_counter()
         try:
+            value = self._converters.find(write.schema, write.description)(write.value)
             return self._graph.try_publish(
                 self._route,
-                self._route.schema.decode(write.value),
+                self._route.schema.decode(value),
                 time=write.time,
                 key=write.key,
                 correlation=write.correlation,

@@ -151,7 +151,13 @@ class Collector:
             header = Header.parse(frame)
             token = state.token if state else 0
             query = Vouch(
-                self._recipient, self._route.address, header.sender_tag, header.key_epochs, token, theirs
+                self._recipient,
+                self._route.address,
+                header.sender_tag,
+                header.key_epochs,
+                token,
+                theirs,
+                header.schema_id,
             )
             try:
                 voucher = await self._vouchers.write(query)

@@ -10,6 +10,7 @@ import msgspec
 
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
+from meshfold.mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold.mesh.protocol.lineage import DEPTH_MAX
 from meshfold.mesh.sites.rules import Budget
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, is_for_reader
@@ -63,7 +64,7 @@ class Parcel(msgspec.Struct, frozen=True, array_like=True):
 
     events: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
     #: see `meshfold.security.voucher`; on the wire, one that was sent before is replaced by `short_voucher`
-    voucher: Annotated[bytes, msgspec.Meta(max_length=4096)]
+    voucher: Annotated[bytes, msgspec.Meta(max_length=4096 + DESCRIPTION_BYTES_MAX)]
     #: as `entry.pack` joins them
     frames: Annotated[bytes, msgspec.Meta(min_length=1, max_length=1024 * 1024)]
 

@@ -199,7 +199,7 @@ class SiteBatches:
             return None
         if voucher.token is not None and EntryHeader.unwrap(whole.meta)[0].token > voucher.token:
             raise FrameRejected("fence", "nobody has won that token")
-        batch = self.numbering.add(entry, route, whole)
+        batch = self.numbering.add(entry, route, whole, voucher.description)
         if batch is None or not batch.missed:
             return batch
         self.numbering.position.missed += batch.missed

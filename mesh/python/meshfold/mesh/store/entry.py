@@ -48,6 +48,8 @@ MAC_BYTES: Final = 16
 TICKETS_CACHED: Final = 256
 _LABEL: Final = struct.Struct(">8sQQI32s")
 _ENVELOPE: Final = struct.Struct(">QB")
+#: Added to the length of the origin if a description follows it.
+_DESCRIBED: Final = 128
 
 
 class Sealable(Protocol):
@@ -106,11 +108,16 @@ class EntryHeader(NamedTuple):
 
     token: int = 0
     origin: Origin | None = None
+    #: of the batch's schema, if the voters did not have it when the frame was sealed
+    description: bytes = b""
 
     def wrap(self, meta: bytes) -> bytes:
         """Return the metadata section of the frame."""
         origin = b"".join(self.origin or ())
-        return _ENVELOPE.pack(self.token, len(origin)) + origin + meta
+        if not self.description:
+            return _ENVELOPE.pack(self.token, len(origin)) + origin + meta
+        head = _ENVELOPE.pack(self.token, len(origin) + _DESCRIBED) + origin
+        return head + len(self.description).to_bytes(2) + self.description + meta
 
     @classmethod
     def unwrap(cls, section: bytes) -> tuple[EntryHeader, bytes]:
@@ -120,10 +127,11 @@ class EntryHeader(NamedTuple):
         """
         reader = Reader(section)
         token, size = reader.unpack(_ENVELOPE.format)
-        if size not in (0, 16):
+        if size % _DESCRIBED not in (0, 16):
             raise FrameRejected("format", "an origin that does not have 16 bytes")
-        origin = Origin(reader.take(8), reader.take(8)) if size else None
-        return cls(token, origin), section[reader.at :]
+        origin = Origin(reader.take(8), reader.take(8)) if size % _DESCRIBED else None
+        description = reader.take(int.from_bytes(reader.take(2))) if size >= _DESCRIBED else b""
+        return cls(token, origin, description), section[reader.at :]
 
 
 def pack(frames: Iterable[bytes]) -> bytes:

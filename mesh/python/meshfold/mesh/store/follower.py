@@ -135,10 +135,11 @@ class MeshBatches:
         if opened is None:
             return None
         await self._ask_if_missing(route, opened)
+        description = await self._opener.schemas.describe(route, opened.header.schema_id)
         whole = self.numbering.whole(route, opened)
         if whole is None:
             return None
-        batch = self.numbering.add(frame.entry, route, whole)
+        batch = self.numbering.add(frame.entry, route, whole, description)
         if batch is None or not self._lasting or batch.schema_id == SNAPSHOT_SCHEMA:
             return batch
         self.missing.reach(route, frame.entry.seq)

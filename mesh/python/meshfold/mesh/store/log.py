@@ -19,6 +19,7 @@ from meshfold.core.errors import (
     WiringError,
 )
 from meshfold.core.model.registry import Action
+from meshfold.mesh.base.converters import sent_description
 from meshfold.mesh.live.sealing_rule import SealingRule
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.policy_sync import PolicySync
@@ -59,6 +60,7 @@ from meshfold.mesh.store.jetstream import JetStream
 from meshfold.mesh.store.opening import KEY_POLL_S, StoredOpener, key_is_gone
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
+from meshfold.mesh.store.schemas import StoredSchemas
 from meshfold.security import Header, Identity, Opened
 from meshfold.security.seal import BatchFields
 from meshfold.security.stored import stored_address
@@ -103,7 +105,9 @@ class DurableLog:
         self._rule = rule
         self.jetstream = JetStream(me, connection)
         self.proofs = Proofs(me.clock, trust.directory, trust.book, voters)
-        self.opener = StoredOpener(me, trust, sealing, policy_sync, self.proofs, records.problems)
+        self.opener = StoredOpener(
+            me, trust, sealing, policy_sync, self.proofs, records.problems, StoredSchemas(voters)
+        )
         #: the last query `durable_declare` of each route, and its answer
         self._declared: dict[str, tuple[Declare, Declared]] = {}
         self._generation = "", -GENERATION_MS
@@ -124,6 +128,7 @@ class DurableLog:
         :raises ConfigError: if the server has no JetStream
         :raises StoreUnavailable: if it does not have the space
         :raises WiringError: if the route is stored with a contract or election that does not fit
+        :raises SchemaMismatch: if its schema is not compatible with an earlier one of the same version
         :raises Fenced: if a writer has shown a newer token
         :raises TransportTimeout, NoQuorum: if the voters or the broker do not answer
         """
@@ -145,6 +150,10 @@ class DurableLog:
         self._declared[query.route] = query, declared
         self._generation = declared.generation, self._me.clock.mono_ms()
         return declared
+
+    def _is_declared(self, route: Route[Any]) -> bool:
+        declaration = self._declared.get(route.address)
+        return declaration is not None and declaration[1].schema_id == route.schema.id
 
     def _declaration(self, route: Route[Any]) -> tuple[Declare, Declared]:
         if route.address not in self._declared:
@@ -189,6 +198,9 @@ class DurableLog:
             "compress": route.schema.compress == "safe" and not getattr(batch, "mixed_sources", True),
             "secrecy": "none" if route.secrecy == "none" else "sealed",
         }
+        if address is None and fields["schema_id"] == route.schema.id and not self._is_declared(route):
+            # The frame may wait in the outbox until a later program, with another schema, sends it.
+            envelope = envelope._replace(description=sent_description(route.schema))
         sealer = self._sealing.sealer
         address = stored_address(address or route.addr)
         meta = envelope.wrap(batch.meta)

@@ -104,11 +104,16 @@ class Numbering:
             return None
         return None if whole is None else Opened(header, opened.sender, *whole)
 
-    def add(self, entry: StreamMessage, route: Route[Any], opened: Opened) -> Batch | None:
-        """Add a batch to the position, and return it unless it was there."""
+    def add(
+        self, entry: StreamMessage, route: Route[Any], opened: Opened, description: bytes
+    ) -> Batch | None:
+        """Add a batch to the position, and return it unless it was there.
+
+        :param description: of its schema, if that is known without the frame
+        """
         header = opened.header
         sender = opened.header.sender_tag
-        (token, origin), meta = EntryHeader.unwrap(opened.meta)
+        (token, origin, inline), meta = EntryHeader.unwrap(opened.meta)
         ids = (sender, header.incarnation) if origin is None else (origin.producer, origin.incarnation)
         first = header.first_seq
         last = header.first_seq + header.n_events - 1
@@ -125,6 +130,7 @@ class Numbering:
             meta=meta,
             payload=opened.payload,
             token=token,
+            description=description or inline,
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
             return make_batch()

@@ -20,6 +20,7 @@ from meshfold.mesh.store.entry import is_for_reader
 from meshfold.mesh.store.frames import StoredFrame
 from meshfold.mesh.store.numbering import Numbering
 from meshfold.mesh.store.proofs import Proofs
+from meshfold.mesh.store.schemas import StoredSchemas
 from meshfold.security import Header, Keyring, Opened
 from meshfold.security.epochs import unpack_vector
 
@@ -86,6 +87,7 @@ class StoredOpener:
         policy_sync: PolicySync,
         proofs: Proofs,
         problems: Problems,
+        schemas: StoredSchemas,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -93,6 +95,7 @@ class StoredOpener:
         self._policy_sync = policy_sync
         self._proofs = proofs
         self._problems = problems
+        self.schemas = schemas
         #: An unknown epoch in an entry from before this time has never existed, because the voters were heard long enough since.
         self._settled_ns = 0
 
@@ -108,8 +111,11 @@ class StoredOpener:
     async def take(self, frame: StoredFrame, action: Action, numbering: Numbering) -> Batch | None:
         """Return the batch of a frame, if it is whole and new to a reader with this right. Raises as `open`."""
         opened = await self.open(frame, action, numbering)
-        whole = None if opened is None else numbering.whole(frame.route, opened)
-        return None if whole is None else numbering.add(frame.entry, frame.route, whole)
+        if opened is None:
+            return None
+        description = await self.schemas.describe(frame.route, opened.header.schema_id)
+        whole = numbering.whole(frame.route, opened)
+        return None if whole is None else numbering.add(frame.entry, frame.route, whole, description)
 
     async def open(self, frame: StoredFrame, action: Action, numbering: Numbering) -> Opened | None:
         """Open a frame, and wait for its key if that can still come. Return None if it is not needed or never will.

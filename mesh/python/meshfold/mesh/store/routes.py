@@ -106,7 +106,7 @@ class DurableRoutes:
         # Readers of an earlier bridge do not ask again.
         is_first = route.address not in self._bridges.outgoing
         # This also checks the grant.
-        beside = self._live.share(route, express, fence, LIVE_FLOW, on_demand=is_first)
+        beside = self._live.share(route, express, fence, LIVE_FLOW, on_demand=is_first, stored=True)
         bridge = DurableShare(
             self._me,
             self._keyring,

@@ -115,7 +115,8 @@ class OutboxSender:
         outages = self._log.jetstream.outages
         # A restarted server may have lost entries that the voters have not counted yet.
         self._unconfirmed |= self._verified is not None and self._answered
-        needs_voters = outbox.declared is None or self._damaged
+        is_admitted = outbox.declared is not None and outbox.declared.schema_id == self._route.schema.id
+        needs_voters = not is_admitted or self._damaged
         try:
             async with asyncio.timeout(None if needs_voters else self._verify_s()):
                 declared = await self._declare()

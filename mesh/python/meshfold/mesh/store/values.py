@@ -46,6 +46,8 @@ class SnapshotPart(msgspec.Struct, array_like=True):
     count: int
     position: Position
     rows: list[_Row]
+    #: the descriptions of the rows' schemas, by their ids
+    schemas: dict[bytes, bytes] = {}
 
     @classmethod
     def of(cls, batch: Batch) -> tuple[SnapshotPart, list[bytes] | list[None]]:
@@ -129,7 +131,10 @@ class Values:
             known = self._keys.pop(key, [])
             others = [value for value in known if (value.producer, value.incarnation) != ids]
             value = _value(
-                batch, _Row(key, *ids, seq, batch.schema_id, meta, batch.hlc), batch.payload and payload
+                batch,
+                _Row(key, *ids, seq, batch.schema_id, meta, batch.hlc),
+                batch.payload and payload,
+                batch.description,
             )
             if not batch.late:
                 known = [*others, value]
@@ -157,7 +162,7 @@ class Values:
             }
         for row, payload in zip(part.rows, payloads, strict=True):
             newer = [value for value in self._keys.get(row.key, ()) if not is_included(value)]
-            self._keys[row.key] = [_value(batch, row, payload), *newer]
+            self._keys[row.key] = [_value(batch, row, payload, part.schemas.get(row.schema_id, b"")), *newer]
         parts = self._parts.setdefault(part.snapshot, set())
         parts.add(part.index)
         if len(parts) == part.count:
@@ -169,6 +174,7 @@ class Values:
         groups = [list[tuple[_Row, bytes]]()]
         size = 0
         name = os.urandom(8)
+        described = {value.schema_id: value.description for value in self if value.description}
         for key, known in self._keys.items():
             for newest in known[-1:]:
                 more = ROW_BYTES + len(key or "") + len(newest.meta) + len(newest.payload or b"")
@@ -186,19 +192,24 @@ class Values:
                 )
                 groups[-1].append((row, newest.payload or b""))
                 size += more
+
+        def part_of(index: int, rows: list[_Row]) -> SnapshotPart:
+            schemas = {row.schema_id: described.get(row.schema_id, b"") for row in rows}
+            return SnapshotPart(name, index, len(groups), self._position, rows, schemas)
+
         encode = msgspec.msgpack.encode
         return [
             Sections(
                 index + 1,
                 1,
-                encode(SnapshotPart(name, index, len(groups), self._position, [row for row, _ in group])),
+                encode(part_of(index, [row for row, _ in group])),
                 encode([payload for _, payload in group]),
             )
             for index, group in enumerate(groups)
         ]
 
 
-def _value(batch: Batch, row: _Row, payload: bytes | None) -> Batch:
+def _value(batch: Batch, row: _Row, payload: bytes | None, description: bytes) -> Batch:
     return Batch(
         seq=batch.seq,
         route=batch.route,
@@ -212,6 +223,7 @@ def _value(batch: Batch, row: _Row, payload: bytes | None) -> Batch:
         payload=payload,
         token=batch.token,
         hlc=row.hlc,
+        description=description,
     )
 
 

@@ -83,7 +83,7 @@ class RouteWriter:
         self.events += events
         self._committer.wake()
 
-    async def append(self, batch: Sealable, envelope: EntryHeader) -> None:
+    async def append(self, batch: Sealable, envelope: EntryHeader, schema_id: bytes) -> None:
         """Seal and queue a batch. Return when the broker has it. If the call is cancelled or fails, it may still be sent.
 
         :raises StoreUnavailable: if the store is full, or the disk fails and the outbox is full
@@ -94,7 +94,7 @@ class RouteWriter:
         if outbox.is_full and (error := self._committer.error or self.refusal):
             raise error.with_traceback(None)
         stamp = await self._log.wait_for_stamp(self.route)
-        self.add(self._log.seal(self.route, batch, stamp, envelope), batch.count)
+        self.add(self._log.seal(self.route, batch, stamp, envelope, schema_id), batch.count)
         last = outbox.last
         await outbox.until(lambda: outbox.sent >= last or self.refusal)
         if outbox.sent < last and (error := self.refusal):

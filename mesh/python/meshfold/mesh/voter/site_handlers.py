@@ -13,6 +13,7 @@ from meshfold.mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
 from meshfold.mesh.protocol.vouchers import Keys, OpenVoucher, Vouch, Vouched
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.store.catalog import StoreCatalog
+from meshfold.mesh.voter.store.schemas import description_of
 from meshfold.security import GrantBook, Identity
 from meshfold.security.epochs import unpack_vector
 from meshfold.security.recipient import Recipient
@@ -90,6 +91,7 @@ class SiteHandlers:
             token=route.token if route.contract == "latest" else None,
             voters_pub=recipient.voters_pub,
             mirror=mirror_of(address, recipient.name).addr,
+            description=description_of(query.schema_id, route.schemas),
         )
 
     async def open(self, sender: Identity, query: OpenVoucher) -> Keys:

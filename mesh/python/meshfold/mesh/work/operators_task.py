@@ -10,9 +10,10 @@ from typing import Any, Final
 
 from meshfold._native import known_routes, pack_event, published, push_events, restore
 from meshfold.core import Event, Graph, ManualClock, Route
-from meshfold.core.errors import WiringError
+from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold.core.operators.graph_state import capture_state, restore_state
 from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.work.packed import convert_event, described, split_described
 from meshfold.mesh.work.task import Task, TaskContext, TaskSpec
 
 __all__ = ("Build", "OperatorWiring", "OperatorsTask", "singleton_spec")
@@ -108,7 +109,17 @@ class OperatorsTask(Task):
             _log.warning("%s no longer has the operator %s, so its state is dropped", graph.name, name)
         for route in self._routes:
             if (event := saved.get(_LATEST + route.address)) is not None:
-                restore(graph, route, [event], 0)
+                self._restore_latest(route, *split_described(event))
+
+    def _restore_latest(self, route: Route[Any], description: bytes, event: bytes) -> None:
+        try:
+            converted = convert_event(event, route.schema.converter(description))
+        except (SchemaMismatch, DecodeError) as error:
+            _log.warning(
+                "%s begins without the latest event of %s: %s", self._graph.name, route.text, error.what
+            )
+        else:
+            restore(self._graph, route, [converted], 0)
 
     def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
         """Deliver events to the operators."""
@@ -125,7 +136,7 @@ class OperatorsTask(Task):
         parts = {_OPERATOR + name: data for name, data in capture_state(graph).items()}
         for route in known_routes(graph):
             if route in self._routes and (event := graph.latest(route)) is not None:
-                parts[_LATEST + route.address] = pack_event(event)
+                parts[_LATEST + route.address] = described(route, pack_event(event))
             elif route not in self._routes and published(graph, route):
                 raise WiringError(
                     f"{graph.name} published on {route.text}, which is not one of its outputs",

@@ -33,6 +33,8 @@ class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
     count: int
     meta: bytes
     payload: bytes
+    #: a successor that stores it may have another schema
+    schema_id: bytes
 
 
 class JournalRecord(msgspec.Struct, array_like=True, frozen=True):

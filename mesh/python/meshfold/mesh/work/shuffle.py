@@ -1,7 +1,7 @@
 """Partitioned work: the shuffle reads the inputs, and sends each event to the inbox of the partition that has its key.
 
-An event of an inbox is `bytes sent to this inbox so far u64 | tag of the input route 8 | packed events`. The packed events keep
-their ids, and each partition gets the events of all inputs in the order of the store.
+An event of an inbox is `bytes sent to this inbox so far u64 | tag of the input route 8 | length 4 | description of its schema |
+packed events`. The packed events keep their ids, and each partition gets the events of all inputs in the order of the store.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from meshfold._native import pack_events, partition_events, plain_scalar, unpack_events
+from meshfold._native import pack_events, partition_events, plain_scalar
 from meshfold.core import Event, Route
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Expr
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.operators_task import OperatorsTask, OperatorWiring
+from meshfold.mesh.work.packed import described, unpack_described
 from meshfold.mesh.work.records import OutputBatch
 from meshfold.mesh.work.task import FRAME_BYTES, STATE_BYTES_MAX, Task, TaskContext, TaskSpec
 
@@ -137,10 +138,11 @@ class _Shuffle(Task):
         self._context.counters["read"] += len(events)
         for number, (count, packed) in enumerate(self._split(route, events)):
             if count:
-                self._sent[number] += len(packed) + FRAME_BYTES
-                self._uncommitted += len(packed)
+                body = described(route, packed)
+                self._sent[number] += len(body) + FRAME_BYTES
+                self._uncommitted += len(body)
                 head = _HEAD.pack(self._sent[number], route.tag)
-                self._context.graph.publish(self._inboxes[number], head + packed)
+                self._context.graph.publish(self._inboxes[number], head + body)
 
     def _split(self, route: Route[Any], events: list[Event[Any]]) -> list[tuple[int, bytes]]:
         if route not in self._keys:
@@ -187,4 +189,7 @@ class _Partition(OperatorsTask):
                 # The shuffle runs another version of the work, which has this input.
                 self._counters["refused"] += 1
             else:
-                super().take(source, unpack_events(source, data[_HEAD.size :]))
+                unpacked, refused = unpack_described(source, data[_HEAD.size :])
+                if refused:
+                    self._counters["refused"] += refused
+                super().take(source, unpacked)

@@ -165,6 +165,8 @@ class TaskGraph:
         outputs: list[OutputBatch] = []
         while (batch := tap.drain(BATCH_EVENTS_MAX, BATCH_BYTES_MAX)) is not None:
             meta = guard_batch(batch.meta, f"fence {token}")
-            outputs.append(OutputBatch(route.address, batch.first_seq, batch.count, meta, batch.payload))
+            outputs.append(
+                OutputBatch(route.address, batch.first_seq, batch.count, meta, batch.payload, route.schema.id)
+            )
             self.counters["published"] += batch.count
         return outputs

@@ -222,7 +222,7 @@ class Term:
             token = self.lease.token.number
             self.lease.check()
             if (writer := self._outputs.writers.get(output.address)) is not None:
-                await writer.append(output, EntryHeader(token, origin))
+                await writer.append(output, EntryHeader(token, origin), output.schema_id)
                 continue
             try:
                 await self._log.append(routes[output.address], output, origin=origin, token=token)

@@ -226,7 +226,7 @@ class InstalledActor(Closing):
         why = "it is an actor of another kind"
         try:
             if saved.form == self._form:
-                return load_operator(self._host.graph, self.number, saved.stages)
+                return load_operator(self._host.graph, self.number, saved.stages, {})
             if not saved.waiting:
                 return None
         except WiringError as error:

@@ -7,6 +7,7 @@ policy      the highest policy record this node has seen (PR1)
 voter-list  the newest voter list, and the certificates of the issuers
 keys        the last key packet, and when a voter was last heard
 wrap        record of the newest wrapping key (WR1)
+schemas     the schemas with which it has shared live routes
 shredded    epochs of shreddable routes that this node has confirmed to have erased
 """
 

@@ -58,6 +58,8 @@ class RouteRecord(msgspec.Struct, frozen=True):
     founder: bytes
     election: str = ""
     token: int = 0
+    #: the descriptions of the schemas that it was declared with, the oldest first
+    schemas: tuple[bytes, ...] = ()
 
 
 class StoreCatalog:

@@ -15,6 +15,7 @@ from meshfold.core.errors import Fenced, FrameRejected, PayloadGone, TooLarge, W
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import INDEX
 from meshfold.core.payloads.reference import Reference
+from meshfold.core.schema.codec import identity_of
 from meshfold.mesh.live.payloads.server import authorize
 from meshfold.mesh.member.authorization import grants_about, require_action, require_admin
 from meshfold.mesh.member.connection import BrokerConnection
@@ -35,16 +36,19 @@ from meshfold.mesh.protocol.store import (
     DURABLE_PROVE,
     DURABLE_PURGE,
     DURABLE_ROUTES,
+    DURABLE_SCHEMA,
     DURABLE_STATE,
     DURABLE_STORE,
     DURABLE_TRIM,
     AskGeneration,
+    AskSchema,
     AskState,
     Checked,
     CheckStream,
     ChunkWriter,
     Declare,
     Declared,
+    Described,
     FetchChunk,
     Following,
     FollowRoutes,
@@ -71,6 +75,7 @@ from meshfold.mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
+from meshfold.mesh.voter.store.schemas import admit_schema, description_of
 from meshfold.mesh.voter.store.scrubber import Scrubber
 from meshfold.mesh.voter.store.stream import StoreStream
 from meshfold.mesh.voter.store.usage import RouteUsage
@@ -126,6 +131,7 @@ class StoreHandlers:
         handlers.serve(DURABLE_CHUNK, self.chunk)
         handlers.serve(DURABLE_PROVE, self.prove)
         handlers.serve(DURABLE_STATE, self.state)
+        handlers.serve(DURABLE_SCHEMA, self.schema)
         handlers.serve(DURABLE_ROUTES, self.routes)
         handlers.serve(DURABLE_GENERATION, self.generation)
         handlers.serve(DURABLE_CHECK, self.check)
@@ -176,7 +182,9 @@ class StoreHandlers:
             await self._catalog.put_route(text, record)
             ledger.routes[text] = record
             await self._catalog.put_writer(text, sender.tag, self._writer(sender, address))
-            return ledger.declared(text, sender.tag)
+            return msgspec.structs.replace(
+                ledger.declared(text, sender.tag), schema_id=identity_of(query.schema)
+            )
 
     def _writer(self, identity: Identity, address: Address) -> Writer:
         grants = sorted(self._trust.book.grants_of(identity.tag), key=lambda grant: -grant.not_after_ms)
@@ -213,9 +221,10 @@ class StoreHandlers:
             _check_fits(query, token, known)
         if query.token and (known is None or token.number > known.token):
             check_leadership(query.proof, self._trust.voters, sender.tag, token.election, token.number)
+        schemas = admit_schema(query.route, query.schema, () if known is None else known.schemas)
         schema: dict[str, object] = query.schema
         if len(msgspec.json.encode(schema)) > SCHEMA_BYTES_MAX:
-            schema = {"name": str(schema.get("name"))[:200]}
+            schema = {"name": str(schema["name"])[:200], "version": schema["version"]}
         secret, founder = (os.urandom(32), sender.tag) if known is None else (known.secret, known.founder)
         return RouteRecord(
             query.contract,
@@ -226,6 +235,7 @@ class StoreHandlers:
             founder,
             token.election,
             token.number,
+            schemas=schemas,
         )
 
     async def follow(self, sender: Identity, query: FollowRoutes) -> Following:
@@ -320,6 +330,13 @@ class StoreHandlers:
         if state is not None and query.gap_after is not None and query.gap_after >= state.expired_seq:
             self._scrubber.suspect(address.text)
         return StateAnswer(state)
+
+    async def schema(self, sender: Identity, query: AskSchema) -> Described:
+        """Answer `durable_schema`."""
+        address = self._require(sender, Action.META_READ, query.route)
+        await self._catalog.lead()
+        record = self._catalog.route(address.text)
+        return Described(description_of(query.schema_id, () if record is None else record.schemas))
 
     async def routes(self, sender: Identity, query: ListRoutes) -> RoutePage:
         """Answer `durable_routes`: contract and secrecy of the durable routes that the sender may read."""

@@ -1,0 +1,93 @@
+//! Saves and restores the state of one operator.
+
+use std::collections::BTreeMap;
+
+use meshfold_core::payload::Payload;
+use meshfold_core::translation::{Target, Translation};
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+
+use crate::errors::error;
+use crate::graph::GraphBase;
+use crate::route::RouteBase;
+
+/// What has become of a saved route: the route, and the function that converts its payloads if they need that.
+type Successor<'py> = (Bound<'py, RouteBase>, Option<Bound<'py, PyAny>>);
+
+/// Return the state of an operator, as bytes for each of its stages.
+#[pyfunction]
+pub(crate) fn save_operator<'py>(
+    graph: &GraphBase,
+    py: Python<'py>,
+    id: u32,
+) -> PyResult<Vec<Bound<'py, PyBytes>>> {
+    graph.begin(py)?;
+    let saved = graph.state().engine.save(id);
+    let wrong = |why: &str| error(py, "WiringError", why, "", ("item", "state"));
+    let states = saved.map_err(|why| wrong(&why.0))?;
+    Ok(states.iter().map(|state| PyBytes::new(py, state)).collect())
+}
+
+/// Return the index by which saved values name a route.
+#[pyfunction]
+pub(crate) fn route_index(graph: &GraphBase, r: &Bound<'_, RouteBase>) -> PyResult<usize> {
+    graph.index(r.py(), r)
+}
+
+/// Restore the state of an operator from the result of `save_operator`. `routes` has the saved routes by their saved
+/// index. If a conversion raises, the state is unchanged.
+#[pyfunction]
+#[allow(
+    clippy::needless_pass_by_value,
+    reason = "extracted from Python objects"
+)]
+pub(crate) fn load_operator(
+    graph: &GraphBase,
+    py: Python<'_>,
+    id: u32,
+    states: Vec<Vec<u8>>,
+    routes: BTreeMap<u32, Successor<'_>>,
+) -> PyResult<()> {
+    let mut translation = Translation::default();
+    for (saved, (route, convert)) in &routes {
+        let target = Target {
+            index: graph.index(py, route)? as u32,
+            codec: route.get().codec,
+            changed: convert.is_some(),
+        };
+        translation.routes.insert(*saved, target);
+    }
+    load(graph, py, id, &states, &mut translation)?;
+    if !translation.missing.is_empty() {
+        for (saved, payload) in std::mem::take(&mut translation.missing) {
+            if let Some((_, Some(convert))) = routes.get(&saved) {
+                let data = convert.call1((PyBytes::new(py, &payload),))?;
+                let converted = Payload::copy(data.cast::<PyBytes>()?.as_bytes());
+                translation.converted.insert((saved, payload), converted);
+            }
+        }
+        load(graph, py, id, &states, &mut translation)?;
+    }
+    // A restored actor may have ticks to run.
+    graph.run(py)?;
+    let due = graph.state().engine.due();
+    graph.ring_at(py, due)
+}
+
+fn load(
+    graph: &GraphBase,
+    py: Python<'_>,
+    id: u32,
+    states: &[Vec<u8>],
+    translation: &mut Translation,
+) -> PyResult<()> {
+    let now = graph.clock.now(py)?;
+    let loaded = {
+        let engine = &mut graph.state().engine;
+        engine.read_clocks(now);
+        engine.load_translated(id, states, translation)
+    };
+    graph.deferred_drops.empty();
+    let fix = "restore into the same operator";
+    loaded.map_err(|why| error(py, "WiringError", &why.0, fix, ("item", "state")))
+}
