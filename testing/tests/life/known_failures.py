@@ -41,13 +41,6 @@ class KnownFailure:
 _LIST: Final = (
     # Handlers, backlogs and bad events
     KnownFailure(
-        "handler_is_not_tried_again",
-        "An event for which the observer of a named reader raised comes again only after a restart.",
-        "handler_raises",
-        "not handled: table",
-        layout=only(TABLE),
-    ),
-    KnownFailure(
         "backlog_with_slow_function",
         "A whole batch is one step. If that takes longer than the lease, every term begins at the same place.",
         "backlog_for_a_slow_function",
@@ -66,22 +59,12 @@ _LIST: Final = (
         "not handled: summaries",
     ),
     KnownFailure(
-        "expired_runs_are_not_counted",
-        "Events that expire at the beginning of a producer's run are in no counter.",
-        "events_of_a_new_run_expire",
-        "loss not counted: table",
     ),
     KnownFailure(
         "second_producer_shrinks_retention",
         "The last `share` sets the retention, so a script deletes events that their producer keeps for ever.",
         "second_producer_keeps_less",
         "lost for a wrong reason: table",
-    ),
-    KnownFailure(
-        "position_grows_with_restarts",
-        "The position of a reader keeps an entry for each run of a producer.",
-        "producer_restarts_for_ever",
-        "keeps growing: table notes of office",
     ),
     # Versions and schemas
     KnownFailure(

@@ -89,14 +89,13 @@ async def _write_rows(world: World, node: Node, consumer: str, site: str | None)
         world.history.handled.append(Handled(world.now(), consumer, reading.number, reading.grams))
 
     readings = READINGS[world.releases[node.name].schema]
-    node.graph.observe(readings, insert)
-    bridge = node.read(readings, name=consumer, site=site)
+    handler = node.on(readings, name=consumer, contract="at_least_once", site=site)(insert)
     try:
         while True:
             await asyncio.sleep(POLL_S)
-            world.history.losses[consumer, node.incarnation] = bridge.counters["dropped"]
+            world.history.losses[consumer, node.incarnation] = handler.counters["dropped"]
     finally:
-        world.history.losses[consumer, node.incarnation] = bridge.counters["dropped"]
+        world.history.losses[consumer, node.incarnation] = handler.counters["dropped"]
 
 
 async def _publish_limits(world: World, node: Node) -> None:

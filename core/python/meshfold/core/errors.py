@@ -32,6 +32,7 @@ __all__ = (
     "PayloadDamaged",
     "PayloadGone",
     "QueueFull",
+    "Rejected",
     "SchemaMismatch",
     "SecurityError",
     "StoreDamaged",
@@ -129,6 +130,12 @@ class QueueFull(CoreError):
 
     code = "core.queue_full"
     retryable = True
+
+
+class Rejected(CoreError):
+    """A handler raises this for an event that no further attempt can mend. The event becomes a dead letter at once."""
+
+    code = "core.rejected"
 
 
 class Deadlock(CoreError):

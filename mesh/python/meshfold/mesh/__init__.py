@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from meshfold.mesh.member.context import Context
     from meshfold.mesh.node import Member, Node, WriteAnswer
     from meshfold.mesh.node.apps.runner import run_app
+    from meshfold.mesh.node.handling import Handler
     from meshfold.mesh.node.local import LocalMesh
     from meshfold.mesh.node.placement import NodePlacement
     from meshfold.mesh.protocol.flow_totals import FlowAudit
@@ -40,6 +41,7 @@ __all__ = (
     "Context",
     "Election",
     "FlowAudit",
+    "Handler",
     "Job",
     "LocalMesh",
     "Member",
@@ -71,6 +73,7 @@ _HOMES = {
     "Context": "meshfold.mesh.member.context",
     "Election": "meshfold.mesh.rpc.election",
     "FlowAudit": "meshfold.mesh.protocol.flow_totals",
+    "Handler": "meshfold.mesh.node.handling",
     "Job": "meshfold.mesh.work.queues.job",
     "LocalMesh": "meshfold.mesh.node.local",
     "Member": "meshfold.mesh.node",

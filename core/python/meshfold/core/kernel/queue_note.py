@@ -44,7 +44,7 @@ class QueueNote(EdgeNote, ABC):
         self.overflow = overflow
         #: whether no further event will be taken. `levels` brings it up to date
         self.closed = False
-        #: events for which the observer has returned or raised
+        #: events for which the observer has returned or raised. For a stream: those taken when it was last found empty
         self.handled = 0
         #: how often the observer has raised, and its last error. They are set before `handled`
         self.failures = 0
@@ -54,6 +54,12 @@ class QueueNote(EdgeNote, ABC):
     def may_drop(self) -> bool:
         """Whether the user chose a rule that drops events."""
         return self.overflow not in (None, Overflow.BLOCK, Overflow.REJECT)
+
+    def interrupt(self, error: BaseException) -> None:
+        """Note that an exception has left the block of a stream. That is a failure if the last event was not finished."""
+        if self.handled < self.levels().taken:
+            self.error = f"{type(error).__name__}: {error}"
+            self.failures += 1
 
     @abstractmethod
     def levels(self) -> Levels:

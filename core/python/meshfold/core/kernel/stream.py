@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from meshfold.core.concurrency.iteration import Blocking, Readable, Wake
 from meshfold.core.kernel.columns import Columns, check_columnar, take_columns
-from meshfold.core.kernel.edge import EdgeNote, Subscription
+from meshfold.core.kernel.edge import Subscription
 from meshfold.core.model.event import Event
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase, Queue
+    from meshfold.core.kernel.queue_note import QueueNote
     from meshfold.core.model.route import Route
 
 __all__ = ("Stream",)
@@ -25,18 +26,23 @@ class Stream(Subscription, Readable[Event[T]], Generic[T]):
     Read it with `async for event in stream` or `for event in stream.blocking(timeout)`.
     """
 
-    def __init__(self, graph: GraphBase, queue: Queue, wake: Wake, r: Route[T], note: EdgeNote) -> None:
+    def __init__(self, graph: GraphBase, queue: Queue, wake: Wake, r: Route[T], note: QueueNote) -> None:
         super().__init__(graph, queue.edge, note)
         self._queue = queue
         self._route = r
         self.wake = wake
+        self._progress = note
 
     def poll(self) -> tuple[Event[T]] | tuple[()] | None:
         # One at a time, so that a reader that stops leaves the rest in the queue.
         event = self._queue.pop()
         if event is not None:
             return (event,)
+        self._progress.handled = self._progress.levels().taken
         return None if self._queue.open else ()
+
+    def _interrupted(self, error: BaseException) -> None:
+        self._progress.interrupt(error)
 
     def wait(self, timeout: float | None) -> bool:
         return self._queue.wait(timeout)
@@ -62,4 +68,5 @@ class Stream(Subscription, Readable[Event[T]], Generic[T]):
         columns = take_columns(self._queue, self._route)
         if columns is not None:
             return (columns,)
+        self._progress.handled = self._progress.levels().taken
         return None if self._queue.open else ()

@@ -31,10 +31,20 @@ if TYPE_CHECKING:
     from meshfold.core.kernel.queue_note import QueueNote
     from meshfold.core.model.route import Route
 
-__all__ = ("Installed", "Operator", "folds_of", "install", "restore_operator", "saved_routes_of")
+__all__ = ("Background", "Installed", "Operator", "folds_of", "install", "restore_operator", "saved_routes_of")
 
 #: For each stage of Python functions, the functions and how each is called.
 Functions = Sequence[Sequence[tuple[str, Callable[..., Any]]]]
+
+
+class Background(Closing):
+    """The `reader` of an operator that may work after the turn of its events has ended: an actor."""
+
+    __slots__ = ()
+
+    name: str
+    #: of its operator
+    number: int
 
 
 @dataclass(frozen=True, slots=True)

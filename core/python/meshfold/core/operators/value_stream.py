@@ -53,6 +53,9 @@ class ValueStream(Readable[T], Generic[T]):
             self._operator.begin()
         return self._queue.poll()
 
+    def _interrupted(self, error: BaseException) -> None:
+        self._queue.interrupt(error)
+
     def wait(self, timeout: float | None) -> None:
         self._queue.wait(timeout)
 

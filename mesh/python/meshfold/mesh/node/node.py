@@ -28,6 +28,7 @@ from meshfold.mesh.member.enrolment.find_enrolment import find_enrolment
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.node.cancel_scope import CancelScope, is_requested_end
 from meshfold.mesh.node.failover import STATE_BYTES
+from meshfold.mesh.node.handling import HandlesEvents
 from meshfold.mesh.node.inspector import Inspector
 from meshfold.mesh.node.loop_thread import LoopThread
 from meshfold.mesh.node.recording import Recording, ReplayedRecording, begin_recording, replay_file
@@ -62,11 +63,11 @@ def _text(path: str | Path | None) -> str | None:
     return None if path is None else str(path)
 
 
-class Node:
+class Node(HandlesEvents):
     """A member of a mesh: a local graph, and bridges that carry its routes.
 
     Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With `with` it runs in its own
-    event loop in a thread, and calls block. `share` and `read` return bridges; see `Bridge` for their guarantees.
+    event loop in a thread, and calls block. `on` handles the events of a route. `share` and `read` return bridges.
 
     If a part fails that the node cannot do without, the block is interrupted and raises that error, so that the program can be
     restarted. For example, it raises `StoreUnavailable` if the disk of a voter fails for good.
@@ -106,7 +107,8 @@ class Node:
             )
         self._telemetry = telemetry
         self._context = context
-        self._session: Session | None = None
+        self._session = None
+        self._early_handlers = []
         self._loop: asyncio.AbstractEventLoop | None = None
         self._scope: CancelScope | None = None
         self._thread: LoopThread | None = None
@@ -716,6 +718,8 @@ class Node:
         self._session = session
         try:
             await session.start(self._wait_s, needs_keys=self._needs_keys)
+            for start_handler in self._early_handlers:
+                start_handler(session)
         except BaseException as error:
             await self._end(type(error))
             raise
@@ -767,6 +771,8 @@ class Node:
         if self._session is not None:
             heartbeats = self._session.presence.heartbeats
             heartbeats.failure = heartbeats.failure or failure
+            if kind is not None:
+                self._session.store.interrupt()
             await self._end(kind)
 
     def __enter__(self) -> Self:

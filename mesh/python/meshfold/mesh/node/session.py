@@ -11,11 +11,13 @@ import contextlib
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from meshfold.core import Graph
+from meshfold.core import Graph, Route
 from meshfold.core.concurrency.scope import Scope, error_text
 from meshfold.core.errors import ConfigError, MeshfoldError
+from meshfold.core.model.registry import Action
+from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.factory import BridgeFactory
 from meshfold.mesh.live.missed_frames import MissedFrames
@@ -65,8 +67,10 @@ from meshfold.mesh.voter.voter_role import VoterRole
 from meshfold.mesh.voter.voter_services import VoterParts
 
 if TYPE_CHECKING:
+    from meshfold.mesh.live.handler_spec import HandlerSpec
     from meshfold.mesh.node.network_host import NetworkHost
     from meshfold.mesh.sites.parts import Parts
+    from meshfold.mesh.store.options import ReadOptions
 
 __all__ = ("Session",)
 
@@ -89,6 +93,7 @@ class _Stages(NamedTuple):
     live: Scope
     durable: Scope
     work: Scope
+    handlers: Scope
 
 
 class _Presence(NamedTuple):
@@ -340,6 +345,35 @@ class Session:
             bridges,
             self.bridge_factory.rule,
         )
+
+    def run_handler(
+        self, route: Route[Any], spec: HandlerSpec, options: ReadOptions | None, *, is_durable: bool
+    ) -> Bridge:
+        """Start a handler. See `Node.on`."""
+        from meshfold.mesh.node.handler_run import HandlerRun
+
+        source = None
+        if options is not None and options.site is not None:
+            source = self.site_parts().source(route, options.site)
+        else:
+            self.trust.require(Action.META_READ, route)
+        if options is not None:
+            self.store.routes.require_free_name(route, options)
+        run = HandlerRun(
+            self.me,
+            self._stages.handlers,
+            self.bridges,
+            self.bridge_factory,
+            self.store,
+            route,
+            spec,
+            options,
+            source,
+            is_durable=is_durable,
+        )
+        if options is not None:
+            self.store.routes.reserve_name(route, options, run)
+        return run
 
     def site_parts(self) -> Parts:
         """Return the parts that links between sites need."""

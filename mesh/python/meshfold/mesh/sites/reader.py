@@ -74,6 +74,10 @@ class SiteSource:
         """Return a reader of the original batches."""
         return Follower(self._batches(self, position))
 
+    def stored_as(self, route: Route[Any]) -> Route[Any]:
+        """Return the mirror."""
+        return self.mirror
+
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return the state of the mirror."""
         state = await self.log.state(self.mirror)

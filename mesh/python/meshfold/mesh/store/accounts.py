@@ -72,6 +72,13 @@ class Accounts:
                 self._forgotten(*oldest)
         return account
 
+    def withdraw_pending(self) -> None:
+        """Take back the offer of all pending events, because the reader continues elsewhere."""
+        for account in self._accounts.values():
+            account.offered -= account.pending
+            account.pending = 0
+            account.last_seq = -1
+
     def ended(self, producer: bytes, incarnation: bytes, *, clean: bool) -> None:
         """Note that an incarnation has ended. Unless it stopped cleanly, it may have lost events that were not on its disk yet."""
         if (account := self._accounts.get((producer, incarnation))) is not None:

@@ -15,6 +15,7 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.problems import Problems
 from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.store.blank_states import BlankStates
 from meshfold.mesh.store.cut_observers import CutObservers
 from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.local_store import LocalStore
@@ -104,6 +105,7 @@ class Committer:
         self._wake = asyncio.Event()
         self._committing = asyncio.Lock()
         self._states = OperatorStates(graph)
+        self.blank = BlankStates(graph)
         self._restored = False
         #: whether a bridge was closed between two cuts; only a restart returns to the last one
         self._torn = False
@@ -112,6 +114,8 @@ class Committer:
         #: cleared while inputs must wait for a cut
         self.may_read = asyncio.Event()
         self.may_read.set()
+        #: whether an exception or a cancellation ends the node, perhaps in the body of a loop over a stream
+        self.is_interrupted = False
         #: why the last transaction failed
         self.error: MeshfoldError | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -156,6 +160,7 @@ class Committer:
         :raises WiringError: if a state does not fit its operator, or cannot be saved
         """
         async with self._committing:
+            self.blank.capture()
             if not self._restored and (saved := await self.store.note(STATE_KEY)) is not None:
                 self._dropped(self._states.load(saved), "install operators before reading their input")
             if not self._restored:

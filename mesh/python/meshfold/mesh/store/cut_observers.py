@@ -36,6 +36,11 @@ class CutObservers:
             downstream.include_all_events()
             self._behind[route.address] = downstream
 
+    @property
+    def routes(self) -> list[Route[Any]]:
+        """The routes that were added."""
+        return [downstream.route for downstream in self._behind.values()]
+
     def mark(self) -> None:
         """Wait for all events that have reached the observers or their queues until now."""
         for downstream in self._behind.values():

@@ -54,17 +54,24 @@ class DurableRead(Bridge):
         self._log = log
         self.options = options
         self._follower: Follower | None = None
-        self._inlet = graph.links.inlet(route, name="bridge")
         self._credit = asyncio.Event()
-        # Only the node's loop delivers, so that a cut knows how far a batch has come.
-        self._inlet.on_room = self._on_credit
         streams = options.contract == "at_least_once"
-        self._downstream = Downstream(graph, route, streams=streams)
+        self._downstream = Downstream(
+            graph, route, streams=streams, actors=streams and options.name is not None
+        )
         self._intake = Intake(route, refusals.reject)
         self._accounts = Accounts(route.text, clock.mono_ns(), partial(forget_producer, graph, route))
         self._delivered = self._frames = 0
         self._dropped: Counter[str] = Counter()
         self.rate = self._accounts.rate
+        self._renew_inlet()
+
+    def _renew_inlet(self) -> None:
+        """Events that wait for credit in an earlier inlet are never delivered."""
+        self._inlet = self._graph.links.inlet(self.route, name="bridge")
+        # Only the node's loop delivers, so that a cut knows how far a batch has come.
+        self._inlet.on_room = self._on_credit
+        self._accounts.withdraw_pending()
 
     def start(self) -> None:
         """Begin to read."""

@@ -101,6 +101,11 @@ class LazyStore:
         """See `StoredPayloads.fetch`."""
         return await self.routes.payloads.fetch(event, query, timeout_s)
 
+    def interrupt(self) -> None:
+        """Note that an exception or a cancellation ends the node."""
+        if self._routes is not None:
+            self._routes.committer.is_interrupted = True
+
     def outbox_rows(self) -> list[OutboxRow]:
         """See `DurableRoutes.outbox_rows`."""
         return [] if self._routes is None else self._routes.outbox_rows()

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import os
 import sqlite3
+import sys
 import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
 from itertools import chain
@@ -20,7 +21,7 @@ from meshfold.core.errors import StoreUnavailable
 from meshfold.mesh.store.row_log import SALT_BYTES, Row, RowLog
 from meshfold.mesh.store.sqlite import connect, typed_errors, unavailable
 
-__all__ = ("LocalStore", "OutboxTotals")
+__all__ = ("REMOVED", "LocalStore", "OutboxTotals")
 
 T = TypeVar("T")
 #: The result of a call, and its work. None closes the file.
@@ -37,6 +38,8 @@ CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, value BLOB);
 """
 _INSERT: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?)"
 _NOTE: Final = "INSERT OR REPLACE INTO notes VALUES (?, ?)"
+#: Writing this as a note removes the note.
+REMOVED: Final = b""
 _SALT: Final = "salt of the row log"
 _IF_DAMAGED: Final = "restore it, or remove it and lose the events and positions in it"
 
@@ -145,13 +148,23 @@ class LocalStore:
             if notes or not self._log.append(rows):
                 with self._transaction(db):
                     db.executemany(_INSERT, rows)
-                    db.executemany(_NOTE, notes.items())
+                    db.executemany(_NOTE, (note for note in notes.items() if note[1] != REMOVED))
+                    removed = ((key,) for key, value in notes.items() if value == REMOVED)
+                    db.executemany("DELETE FROM notes WHERE key = ?", removed)
 
         return self._call(work)
 
     async def note(self, key: str) -> bytes | None:
         """Return a note, or None."""
         return await self._call(lambda db: _note(db, key))
+
+    async def notes(self, prefix: str) -> list[bytes]:
+        """Return the notes whose keys begin with a text, in the order in which they were written."""
+        query = "SELECT value FROM notes WHERE key >= ? AND key < ? ORDER BY rowid"
+        bounds = (prefix, prefix + chr(sys.maxunicode))
+        return await self._call(
+            lambda db: [bytes(value) for (value,) in db.execute(query, bounds).fetchall()]
+        )
 
     async def totals(self, route: str, after: int = 0) -> OutboxTotals:
         """Sum up the rows of a route after a number."""

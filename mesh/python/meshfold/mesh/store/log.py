@@ -28,6 +28,7 @@ from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.paging import ROUTES_MAX
+from meshfold.mesh.protocol.readers import READER_NOTE, NoteReader, ReaderOrder
 from meshfold.mesh.protocol.store import (
     DURABLE_ACKNOWLEDGE,
     DURABLE_DECLARE,
@@ -333,6 +334,14 @@ class DurableLog:
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return what the voters know of a route; None if it is not durable. Raises as `VoterClient.ask`."""
         return (await self._voters.ask(DURABLE_STATE, AskState(route.address))).state
+
+    def stored_as(self, route: Route[Any]) -> Route[Any]:
+        """Return the route of this mesh's stream that has the events of a route."""
+        return route
+
+    async def note_reader(self, note: NoteReader) -> ReaderOrder | None:
+        """Tell the voters how far a reader has come. Return the order that waits for it. Raises as `VoterClient.ask`."""
+        return (await self._voters.ask(READER_NOTE, note)).order
 
     async def routes(self) -> list[ListedRoute]:
         """Return the durable routes that this node may read. Raises as `VoterClient.ask`."""

@@ -39,11 +39,20 @@ class Seen(msgspec.Struct, array_like=True):
     #: the hybrid clock of its writer at the earliest and at the latest batch
     first_hlc: int = 0
     last_hlc: int = 0
+    #: the lowest number that was read and has to come again; 0 if there is none
+    unfinished: int = 0
 
     @property
     def last(self) -> int:
         """The highest number; 0 if there is none."""
         return self.ranges[-1][1] if self.ranges else 0
+
+    @property
+    def gapless(self) -> int:
+        """The number up to which the reader has all events that it was going to get; 0 if there is none."""
+        if not self.ranges or 0 < self.unfinished < self.ranges[0][0]:
+            return 0
+        return self.ranges[0][1]
 
     def leading(self, first: int, last: int) -> int:
         """Return how many numbers from `first` on, up to `last`, are here without a gap."""
@@ -59,6 +68,8 @@ class Seen(msgspec.Struct, array_like=True):
             else:
                 first = min(first, low)
                 last = max(last, high)
+        if first <= self.unfinished <= last:
+            self.unfinished = 0
         is_new_gap = len(apart) == len(self.ranges)
         ranges = self.ranges = sorted([*apart, (first, last)])
         if is_new_gap and len(ranges) > GAPS_MAX + 1:
@@ -80,7 +91,7 @@ class Seen(msgspec.Struct, array_like=True):
                 at += 1
             if start <= high:
                 kept.append((start, high))
-        return msgspec.structs.replace(self, ranges=kept)
+        return msgspec.structs.replace(self, ranges=kept, unfinished=spans[0][0])
 
 
 class Passed(msgspec.Struct, array_like=True, frozen=True):

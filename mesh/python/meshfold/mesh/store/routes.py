@@ -17,6 +17,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.factory import BridgeFactory
+from meshfold.mesh.live.handler_spec import HandlerSpec
 from meshfold.mesh.member.enrolment.link_grants import carries
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
@@ -26,6 +27,9 @@ from meshfold.mesh.protocol.route_rows import OutboxRow
 from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.store.committer import Committer
+from meshfold.mesh.store.cursor import note_key
+from meshfold.mesh.store.cursor_read import CursorRead
+from meshfold.mesh.store.handler_read import HandlerRead
 from meshfold.mesh.store.history import HistoryRead
 from meshfold.mesh.store.incoming import DurableRead
 from meshfold.mesh.store.latest import LatestRead
@@ -34,6 +38,7 @@ from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions, ShareOptions
 from meshfold.mesh.store.outgoing import DurableShare
 from meshfold.mesh.store.payloads import StoredPayloads
+from meshfold.mesh.store.readers import NamedReaders
 from meshfold.mesh.store.source import Source
 from meshfold.mesh.store.writer import RouteWriter
 from meshfold.security import Identity, Keyring
@@ -74,12 +79,15 @@ class DurableRoutes:
         )
         self._shares: dict[str, DurableShare] = {}
         self._reads: dict[str, DurableRead] = {}
+        self._handlers: dict[str, HandlerRead] = {}
+        self._names: dict[str, Bridge] = {}
         self._merges: dict[str, Bridge] = {}
         self._scope = scope.child("bridges")
         # The readers close first, and then what they have caused is stored.
         for table in (self._shares, self._reads, self._merges):
             scope.defer(partial(_close_together, table))
         handlers.serve(DURABLE_ACKNOWLEDGE, self._acknowledge)
+        NamedReaders(trust.book, records.audit, handlers, self._named_readers)
 
     def share(
         self,
@@ -141,17 +149,68 @@ class DurableRoutes:
             self._trust.require(Action.META_READ, route)
         if options.name is not None:
             self._require_folder(route)
+            self.require_free_name(route, options)
         bridge = self._bridges.stored[key] = self._reads[key] = (
             LatestRead(
                 me.graph, me.clock, self._records.refusals, self._scope, source or self.log, route, options
             )
             if options.contract == "latest"
-            else HistoryRead(
-                me, self._records, self._scope, source or self.log, self.committer, route, options
-            )
+            else HistoryRead(me, self._records, self._scope, self.log, source, self.committer, route, options)
+        )
+        if options.name is not None:
+            self.reserve_name(route, options, bridge)
+        bridge.start()
+        return bridge
+
+    def handle(
+        self, scope: Scope, route: Route[Any], options: ReadOptions, spec: HandlerSpec, source: Source | None
+    ) -> Bridge:
+        """Read a route from the store for a handler. See `Node.on`.
+
+        :raises WiringError: if this process does not own the node's folder
+        """
+        self._require_folder(route)
+        key = f"{options.key_of(route.address)} {options.name}"
+        bridge = self._bridges.stored[key] = self._handlers[key] = HandlerRead(
+            self._me,
+            self._trust,
+            self._records,
+            scope,
+            self.log,
+            source,
+            self.committer.store,
+            route,
+            options,
+            spec,
         )
         bridge.start()
         return bridge
+
+    async def has_position(self, route: Route[Any], options: ReadOptions) -> bool:
+        """Return whether a reader has saved a position. Raises as `LocalStore`."""
+        owns_folder = self._me.start_record is not None
+        return owns_folder and await self.committer.store.note(note_key(route, options)) is not None
+
+    def _named_readers(self) -> list[CursorRead]:
+        bridges = (*self._reads.values(), *self._handlers.values())
+        return [bridge for bridge in bridges if isinstance(bridge, CursorRead) and bridge.state != "closed"]
+
+    def require_free_name(self, route: Route[Any], options: ReadOptions) -> None:
+        """Return if no open reader or handler of a route has the name.
+
+        :raises WiringError: if one has
+        """
+        known = self._names.get(note_key(route, options))
+        if known is not None and known.state != "closed":
+            raise WiringError(
+                f"{route.text} has a reader or a handler named {options.name} already",
+                fix="pass another name=",
+                item="name",
+            )
+
+    def reserve_name(self, route: Route[Any], options: ReadOptions, bridge: Bridge) -> None:
+        """Keep a name for a bridge until that is closed."""
+        self._names[note_key(route, options)] = bridge
 
     async def store_payload(self, event: Event[Any], timeout_s: float) -> None:
         """See `Node.store_payload`."""

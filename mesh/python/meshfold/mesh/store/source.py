@@ -20,6 +20,10 @@ class Source(Protocol):
         """Return a reader of batches."""
         ...
 
+    def stored_as(self, route: Route[Any]) -> Route[Any]:
+        """Return the route of this mesh's stream that has the events."""
+        ...
+
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return what the voters know of a route."""
         ...

@@ -25,6 +25,7 @@ from meshfold.ops.cli import (
     packs,
     query,
     queues,
+    readers,
     recover,
     routes,
     service,
@@ -69,6 +70,7 @@ app.add_typer(routes.app, name="route")
 app.add_typer(grants.app, name="grant")
 app.add_typer(keys.app, name="key")
 app.add_typer(queues.app, name="queue")
+app.add_typer(readers.app, name="reader")
 app.add_typer(links.app, name="link")
 app.add_typer(audit, name="audit")
 app.add_typer(control.app, name="control")

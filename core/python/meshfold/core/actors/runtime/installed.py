@@ -16,11 +16,10 @@ from meshfold.core.actors.runtime.stream_step import StreamStep
 from meshfold.core.actors.runtime.template_supervisor import TemplateSupervisor
 from meshfold.core.actors.runtime.worker import Worker
 from meshfold.core.actors.state import Memory
-from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import WiringError
 from meshfold.core.model.failure_policy import Skip
 from meshfold.core.operators.engine_spec import EngineSpec
-from meshfold.core.operators.operator import Installed, install
+from meshfold.core.operators.operator import Background, Installed, install
 from meshfold.core.operators.stage import Stage
 
 if TYPE_CHECKING:
@@ -66,7 +65,7 @@ class Saved:
     queued: bool
 
 
-class InstalledActor(Closing):
+class InstalledActor(Background):
     """An actor as an operator. Install it, and then start and open its worker, if it has one. Or use `start_early`."""
 
     __slots__ = (

@@ -74,6 +74,7 @@ from meshfold.mesh.voter.store.catalog import RouteRecord, StoreCatalog
 from meshfold.mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
+from meshfold.mesh.voter.store.readers import ReaderRecords
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.schemas import admit_schema, description_of
 from meshfold.mesh.voter.store.scrubber import Scrubber
@@ -138,6 +139,7 @@ class StoreHandlers:
         handlers.serve(DURABLE_TRIM, self.trim)
         handlers.serve(DURABLE_PURGE, self.purge)
         handlers.serve(DURABLE_STORE, self.store)
+        ReaderRecords(trust.book, records.audit, handlers, log, self._require, self._state)
 
     def start(self, scope: Scope) -> None:
         """Keep the stream from now on, whenever this voter leads."""

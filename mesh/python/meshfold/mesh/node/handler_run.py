@@ -1,0 +1,219 @@
+"""`HandlerRun`: a handler on a connected node. It finds out whether the route is durable, and reads it accordingly.
+
+A route that is not stored yet is read live. A handler that has started before its producer changes to the store as soon as the voters
+know the route, and begins at its first event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, Final, Self
+
+from meshfold.core import Event, Retry, Route
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import first_of, wait_for_event
+from meshfold.core.errors import MeshfoldError
+from meshfold.mesh.base.supervised import State
+from meshfold.mesh.live import Bridge
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.factory import BridgeFactory
+from meshfold.mesh.live.handler_calls import HandlerCalls
+from meshfold.mesh.live.handler_spec import HandlerSpec
+from meshfold.mesh.live.lanes import WaitingEvent
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.store.lazy_store import LazyStore
+from meshfold.mesh.store.options import ReadOptions
+from meshfold.mesh.store.source import Source
+
+__all__ = ("HandlerRun",)
+
+#: Seconds between two questions whether a live route has become durable. The pause doubles, and begins anew with each producer.
+ASK_S_MIN: Final = 0.5
+ASK_S_MAX: Final = 60.0
+#: Seconds that the first event of a producer waits for that answer, and that `ready` waits for a first producer.
+ANSWER_S: Final = 1.0
+#: Producers that are remembered.
+PRODUCERS_MAX: Final = 1024
+
+
+class HandlerRun(Bridge):
+    """See `Node.on`. On a live route it implements `EventSource`.
+
+    :param options: of the reader of the store; None if the route is read live in any case
+    :param is_durable: whether the user has said that it is
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        scope: Scope,
+        bridges: Bridges,
+        live: BridgeFactory,
+        store: LazyStore,
+        route: Route[Any],
+        spec: HandlerSpec,
+        options: ReadOptions | None,
+        source: Source | None,
+        *,
+        is_durable: bool,
+    ) -> None:
+        super().__init__(route, scope)
+        self._graph = me.graph
+        self._bridges = bridges
+        self._live = live
+        self._store = store
+        self._spec = spec
+        self._options = options
+        self._tally: Counter[str] = Counter()
+        self._stored: Bridge | None = None
+        self._calls: HandlerCalls[None] | None = None
+        self._is_new_producer = asyncio.Event()
+        self._children = self._scope.child("reader")
+        # Before the first await, so that it has what the program publishes next.
+        self._stream = None if is_durable else me.graph.stream(route)
+        self._scope.defer(self._close_stream)
+        if options is not None and is_durable:
+            self._stored = store.routes.handle(self._children, route, options, spec, source)
+        else:
+            self._scope.spawn_threadsafe("handling", self._run)
+
+    @property
+    def state(self) -> State:
+        """`starting`, `ready`, `failed` or `closed`."""
+        return self._state if self._stored is None else self._stored.state
+
+    async def _wait_ready(self, timeout_s: float) -> Self:
+        if self._stored is None:
+            await super()._wait_ready(timeout_s)
+        if self._stored is not None:
+            await self._stored.ready(timeout_s)
+        return self
+
+    def _why_not_ready(self) -> str:
+        return "do the voters run? Only they know whether the route is durable"
+
+    async def _run(self) -> None:
+        options = self._options
+        contract = None if options is None else await self._first_contract(options)
+        if contract in (None, "latest"):
+            async with self._children.child("live") as scope:
+                await self._handle_live(scope, contract)
+        assert options is not None
+        self._close_stream()
+        self._calls = None
+        self._stored = self._store.routes.handle(self._children, self.route, options, self._spec, None)
+        self._become_ready()
+
+    async def _first_contract(self, options: ReadOptions) -> str | None:
+        """Return the contract with which the route is stored. It waits for the voters."""
+        while True:
+            try:
+                if await self._store.routes.has_position(self.route, options):
+                    return options.contract
+                state = await self._store.routes.log.state(self.route)
+            except MeshfoldError as error:
+                if not error.retryable:
+                    self._fail(error)
+                self._scope.report(
+                    "starting", f"the handler {self._spec.name} of {self.route.text} waits: {error}"
+                )
+                await asyncio.sleep(ANSWER_S)
+            else:
+                self._scope.clear("starting")
+                return None if state is None else state.contract
+
+    async def _handle_live(self, scope: Scope, contract: str | None) -> None:
+        """Return when the route has become durable."""
+        known = self._bridges.incoming.get(self.route.address)
+        if contract == "latest":
+            bridge = self._store.routes.read(self.route, ReadOptions("latest", None, None))
+        else:
+            bridge = self._live.read(self.route)
+        what = f"the handler {self._spec.name} of {self.route.text}"
+        calls = self._calls = HandlerCalls[None](
+            self._graph, scope, self._spec, self._spec.retry or Retry(0), self, what, self._tally
+        )
+        scope.defer(calls.stop)
+        scope.spawn("waiting for a producer", self._wait_for_producer(bridge))
+        if self._options is None or contract == "latest":
+            await self._feed(calls, asks=False)
+        await first_of(self._feed(calls, asks=True), self._watch())
+        self._close_stream()
+        is_used = any(edge.route.address == self.route.address for edge in self._graph.flow.edges())
+        if bridge is not known and not is_used:
+            await bridge.close()
+
+    async def _wait_for_producer(self, bridge: Bridge) -> None:
+        with contextlib.suppress(MeshfoldError):
+            await bridge.ready(ANSWER_S)
+        self._recover()
+
+    async def _feed(self, calls: HandlerCalls[None], *, asks: bool) -> None:
+        """Return when the first event of a producer shows that the route has become durable."""
+        assert self._stream is not None
+        producers: set[bytes] = set()
+        async for event in self._stream:
+            if asks and event.incarnation not in producers:
+                if len(producers) >= PRODUCERS_MAX:
+                    producers.clear()
+                producers.add(event.incarnation)
+                self._is_new_producer.set()
+                if await self._has_become_durable():
+                    return
+            calls.add(event, None)
+            await calls.wait_for_room()
+        # The graph was closed.
+        await asyncio.Event().wait()
+
+    async def _watch(self) -> None:
+        """Return when the route has become durable."""
+        pause_s = ASK_S_MIN
+        while True:
+            if await wait_for_event(self._is_new_producer, pause_s):
+                self._is_new_producer.clear()
+                pause_s = ASK_S_MIN
+            elif await self._has_become_durable():
+                return
+            else:
+                pause_s = min(2 * pause_s, ASK_S_MAX)
+
+    async def _has_become_durable(self) -> bool:
+        state = await self._store.routes.log.proofs.state(self.route.address, ANSWER_S)
+        return state is not None and state.contract != "latest"
+
+    def _close_stream(self) -> None:
+        stream = self._stream
+        self._stream = None
+        if stream is not None:
+            self._tally["overflow_oldest"] = stream.counters.dropped.get("overflow_oldest", 0)
+            stream.close()
+
+    def handled(self, events: Sequence[WaitingEvent[None]]) -> None:
+        """Do nothing: a live route has no position."""
+
+    def given_up(self, waiting: WaitingEvent[None], reason: str) -> None:
+        """Count an event."""
+        self._tally["given_up"] += 1
+
+    def guard(self, event: Event[Any]) -> None:
+        """Return None: a live event does not come again after a crash."""
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """See `Handler.counters`."""
+        if self._stored is not None:
+            return self._stored.counters
+        queue = None if self._stream is None else self._stream.counters
+        dropped = Counter(overflow_oldest=self._tally["overflow_oldest"]) if queue is None else queue.dropped
+        return {
+            "handled": self._tally["handled"],
+            "failed": self._tally["failed"],
+            "waiting": (0 if self._calls is None else self._calls.waiting)
+            + (0 if queue is None else queue.pending),
+            "dead_letters": 0,
+            "given_up": self._tally["given_up"],
+            "dropped": dict(+Counter(dropped)),
+        }

@@ -1,0 +1,131 @@
+"""`Node.on`, and the `Handler` that it makes of a function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
+
+from meshfold.core import Retry, Route
+from meshfold.core.errors import WiringError
+from meshfold.core.model.arguments import check_choice
+from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.live import Bridge
+
+if TYPE_CHECKING:
+    from meshfold.mesh.node.session import Session
+
+__all__ = ("Handler", "HandlesEvents")
+
+Argument = TypeVar("Argument")
+Result = TypeVar("Result")
+
+
+class Handler(Generic[Argument, Result]):
+    """A function that a node calls with the events of a route. Made by `Node.on`. Calling it calls the function, as a test may."""
+
+    def __init__(
+        self, function: Callable[[Argument], Result], name: str, run: Callable[[], Bridge | None]
+    ) -> None:
+        self._function = function
+        #: the name of its position and its dead letters, as `meshfold reader ls` shows it
+        self.name = name
+        self._run = run
+
+    def __call__(self, argument: Argument, /) -> Result:
+        return self._function(argument)
+
+    def _running(self) -> Bridge:
+        run = self._run()
+        if run is None:
+            raise WiringError(
+                f"the node of {self.name} is not connected", fix="enter it first", item=self.name
+            )
+        return run
+
+    def ready(self, timeout: float = 5.0) -> Reply[Bridge]:
+        """Wait until the handler gets events. Takes and raises what `Bridge.ready` does."""
+        return self._running().ready(timeout)
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """In this run: the events that were `handled`, are `waiting`, or were `dropped` by reason, and the calls that have `failed`.
+
+        `dead_letters` has the events in all dead letters. On a live route, `given_up` counts those that would have become one.
+
+        :raises WiringError: if the node was never connected
+        """
+        return self._running().counters
+
+    def close(self) -> Reply[None]:
+        """Stop handling events. Calls that run get five seconds to end, and then the position is saved. Idempotent.
+
+        :raises WiringError: if the node was never connected
+        """
+        return self._running().close()
+
+
+class HandlesEvents:
+    """The part of `Node` that has its handlers."""
+
+    _session: Session | None
+    #: those that were declared before the node was entered
+    _early_handlers: list[Callable[[Session], None]]
+
+    def on(
+        self,
+        r: Route[Any],
+        *,
+        concurrency: int = 1,
+        retry: Retry | None = None,
+        batch: int | None = None,
+        linger: float | str | timedelta | None = None,
+        name: str | None = None,
+        contract: Literal["at_least_once", "at_most_once"] | None = None,
+        since: Literal["first", "last"] | int | datetime | None = None,
+        site: str | None = None,
+    ) -> Callable[[Callable[[Argument], Result]], Handler[Argument, Result]]:
+        """Decorate a function that handles the events of a route. It works before and after the node is entered.
+
+        The function gets the value, or the event if its parameter is annotated as `Event`. An `async def` runs in the node's event
+        loop, and a plain function in a thread. Events of one key are handled in order, one call after the other.
+
+        On a durable route the handler has a saved position, which passes an event when the function has returned for it. After an
+        error the event is tried again, while other keys go on until about 4,096 events wait. If the function raises `Rejected`, or
+        `retry` is used up, the event becomes a dead letter: see `meshfold reader show`. After a crash, events can come twice.
+        On a live route a failure is counted, and a handler that is too slow loses the oldest events, which are counted, too.
+
+        :param concurrency: how many calls may run at once, up to 1,024. Above 1, events without a key have no order
+        :param retry: how often an event is tried again. None: for ever on a durable route, with pauses from 0.1 to 30 seconds, and
+            never on a live one
+        :param batch: call the function with lists of up to so many. A list that fails is tried again in halves
+        :param linger: how long an event waits for a full batch: seconds, a `timedelta`, or a text such as `200ms`
+        :param name: of the position and the dead letters; by default that of the function. With a new name it begins anew
+        :param contract: None reads from the store if the route is durable, also if it becomes so later, and else live
+        :param since: where a handler without a saved position begins, and `site` whose route it reads, as for `read`
+        :raises WiringError: if an option is invalid, the function is a generator or does not take one argument, or the route has
+            a handler or a reader with this name
+        :raises GrantDenied: if this node holds no grant with META_READ on the route. Without PAYLOAD_OPEN the handler waits
+        """
+        from meshfold.mesh.live.handler_spec import HandlerSpec
+        from meshfold.mesh.store.options import ReadOptions
+
+        check_choice("contract", contract or "at_least_once", ("at_least_once", "at_most_once"))
+        is_durable = contract == "at_least_once" or (since, site) != (None, None)
+
+        def decorate(function: Callable[[Argument], Result]) -> Handler[Argument, Result]:
+            spec = HandlerSpec.of(function, name, concurrency, retry, batch, linger)
+            is_live = contract == "at_most_once"
+            options = ReadOptions(contract or "at_least_once", None if is_live else spec.name, since, site)
+            runs: list[Bridge] = []
+
+            def start(session: Session) -> None:
+                runs.append(session.run_handler(r, spec, None if is_live else options, is_durable=is_durable))
+
+            if self._session is None:
+                self._early_handlers.append(start)
+            else:
+                start(self._session)
+            return Handler(function, spec.name, lambda: runs[-1] if runs else None)
+
+        return decorate

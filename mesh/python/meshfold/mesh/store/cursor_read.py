@@ -1,0 +1,174 @@
+"""`CursorRead`: the base of the bridges that read every event of a route: into the graph, or for a handler."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from abc import abstractmethod
+from typing import Any, Final
+
+from meshfold.core import Route
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch
+from meshfold.core.model.registry import Taint
+from meshfold.mesh.live.batch import Batch
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.protocol.readers import ReaderOrder
+from meshfold.mesh.store.cursor import Cursor
+from meshfold.mesh.store.incoming import DurableRead
+from meshfold.mesh.store.local_store import LocalStore
+from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.options import ReadOptions
+from meshfold.mesh.store.progress import OpenBatch
+from meshfold.mesh.store.registration import Registration
+from meshfold.mesh.store.source import Source
+
+__all__ = ("CursorRead",)
+
+#: Seconds between two looks at the schema of a route whose events need a newer program.
+NEWER_S: Final = 5.0
+
+
+class CursorRead(DurableRead):
+    """Takes one batch after the other from a cursor. It is ready when it has taken the first, or found that there is none.
+
+    :param source: where the batches come from; None is `log`
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        records: Records,
+        scope: Scope,
+        log: DurableLog,
+        source: Source | None,
+        store: LocalStore,
+        route: Route[Any],
+        options: ReadOptions,
+    ) -> None:
+        super().__init__(me.graph, me.clock, records.refusals, scope, source or log, route, options)
+        self._problems = records.problems
+        self.cursor = Cursor(me, self._scope, source or log, store, route, options)
+        self.registration = Registration(self._scope, log, self.cursor.note)
+        #: why the last order was refused
+        self.refusal = ""
+
+    @abstractmethod
+    async def _begin(self) -> None:
+        """Open and start the cursor. It is called again after an error."""
+
+    @abstractmethod
+    async def _wait_for_room(self) -> None:
+        """Return when the next batch may be taken."""
+
+    @abstractmethod
+    async def _take(self, opened: OpenBatch, taints: list[Taint]) -> None:
+        """Hand the events to the user's code. Raises `SchemaMismatch` or `DecodeError` if the pending ones cannot be used."""
+
+    @abstractmethod
+    async def _obey(self, order: ReaderOrder) -> None:
+        """Give up the open events, and let the cursor obey."""
+
+    def _finish_rest(self, opened: OpenBatch) -> None:
+        """Finish the events of a batch that `_take` has not handed over."""
+        self.cursor.finish(opened, range(0), len(opened.pending))
+
+    async def _read(self) -> None:
+        if self._follower is None:
+            await self._begin()
+            self._follower = self.cursor.follower
+            if self.options.name is not None:
+                await self.registration.start(self.cursor.obeyed)
+        while True:
+            if (order := self.registration.take()) is not None:
+                self.refusal = ""
+                for subject in ("order", "schema"):
+                    self._scope.clear(subject)
+                await self._obey(order)
+                self._follower = self.cursor.follower
+            await first_of(self._follow(), self.registration.wait())
+
+    async def _follow(self) -> None:
+        cursor = self.cursor
+        await self._open(cursor.follower)
+        self._check_expired()
+        cursor.changed.set()
+        while True:
+            if cursor.follower.caught_up:
+                cursor.caught_up()
+                self._working()
+            await self._wait_for_room()
+            if (opened := await cursor.next()) is not None:
+                await self._take_or_bury(opened)
+
+    def _check_expired(self) -> None:
+        follower = self.cursor.follower
+        state = follower.entries.following.routes.get(self.route.address)
+        if state is not None and 0 < follower.position.anchor.seq < state.expired_seq:
+            what = f"events of {self.route.text} expired before {self.options.name} had read them: keep more, or read sooner"
+            what += " (this is shown until the node restarts)"
+            self._problems.report(f"expired {self.route.address}", what)
+
+    async def _take_or_bury(self, opened: OpenBatch) -> None:
+        batch = opened.batch
+        if batch.missed:
+            self._drop(batch, batch.loss_reason, batch.missed)
+        if batch.late:
+            self._drop(batch, "link_loss", -batch.count)
+        count = len(opened.pending)
+        repeats = self.cursor.redelivers or opened.letter is not None
+        try:
+            await self._take(opened, [Taint.DELIVERY_DUPLICATED] if repeats else [])
+        except SchemaMismatch as error:
+            if self.options.name is None:
+                raise
+            if opened.letter is None:
+                await self._wait_while_newer(error)
+            self._bury(batch, error.what, count)
+            self._finish_rest(opened)
+        except DecodeError as error:
+            self._refusals.reject("batch", self.route.text)
+            if self.options.name is None:
+                self._drop(batch, "link_loss", count)
+            else:
+                self._bury(batch, error.what if opened.letter is None else opened.letter.reason, count)
+            self._finish_rest(opened)
+
+    def _bury(self, batch: Batch, reason: str, count: int = 1) -> None:
+        """Make a dead letter of events that were not delivered."""
+        self._drop(batch, "dead_letter", count)
+        self.cursor.bury(batch, reason)
+
+    async def _wait_while_newer(self, error: SchemaMismatch) -> None:
+        """Wait while the producers have a higher version than this program. Then the next one will read their events."""
+        while await self._is_outdated():
+            self._fail(error)
+            what = f"the reader {self.options.name} waits for a program with a newer version of its schema: {error}"
+            self._scope.report("schema", what)
+            await asyncio.sleep(NEWER_S)
+        self._scope.clear("schema")
+        self._working()
+
+    async def _is_outdated(self) -> bool:
+        while True:
+            with contextlib.suppress(MeshfoldError):
+                state = await self._log.state(self.route)
+                version = None if state is None else state.schema.get("version")
+                return isinstance(version, int) and version > self.route.schema.version
+            await asyncio.sleep(NEWER_S)
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """Those of every reader of the store, and the events in `dead_letters`."""
+        return super().counters | {"dead_letters": self.cursor.letters.events}
+
+    async def _close(self) -> None:
+        await super()._close()
+        if self._follower is not None and self.options.name is not None:
+            await self._save_last()
+            await self.registration.finish()
+
+    async def _save_last(self) -> None:
+        await self.cursor.save(self.cursor.notes(final=True) | self.cursor.guard.notes(running=False))

@@ -1,0 +1,281 @@
+"""`Node.on`: an event is done when the handler has returned for it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections import Counter
+from typing import Any
+
+import pytest
+from meshfold.core import Event, Rejected, Retry, Route, Schema
+from meshfold.core.errors import TransportTimeout, WiringError
+from meshfold.mesh import Bridge, Node
+from meshfold.testing import SimulatedMesh
+from storing import COUNTS
+
+NEWER = Route(COUNTS.addr, Schema.of(str, version=2))
+
+
+@pytest.fixture
+def mesh(simulated_mesh: SimulatedMesh) -> SimulatedMesh:
+    return simulated_mesh
+
+
+async def stored(edge: Node, numbers: range, keys: int = 0) -> Bridge:
+    shared = edge.share(COUNTS, contract="at_least_once")
+    edge.graph.publish_many(COUNTS, list(numbers), keys=[str(n % keys) for n in numbers] if keys else None)
+    await shared.reached("durable")
+    return shared
+
+
+async def problems(mesh: SimulatedMesh) -> str:
+    return "\n".join(map(str, (await mesh.status()).problems))
+
+
+async def test_a_failed_event_is_tried_again_and_holds_up_only_its_key(mesh: SimulatedMesh) -> None:
+    mesh.allow_failures("the database is down")
+    edge, office = await mesh.start("edge", "office")
+    shared = await stored(edge, range(12), keys=3)
+    saved: list[int] = []
+    down = {4}
+
+    @office.on(COUNTS)
+    async def save(number: int) -> None:
+        if number in down:
+            raise ConnectionError("the database is down")
+        saved.append(number)
+
+    await mesh.advance(300)
+    assert saved == [0, 1, 2, 3, 5, 6, 8, 9, 11]
+    assert "the database is down" in await problems(mesh)
+    with pytest.raises(TransportTimeout):
+        await shared.reached("stored", 1)
+    down.clear()
+    await shared.reached("stored", 60)
+    assert saved[9:] == [4, 7, 10]
+    assert await problems(mesh) == ""
+    assert (save.counters["handled"], save.counters["waiting"]) == (12, 0)
+
+
+@pytest.mark.parametrize("end", ["stop", "kill"])
+async def test_the_next_run_gets_exactly_the_unfinished_events(mesh: SimulatedMesh, end: str) -> None:
+    edge, office = await mesh.start("edge", "office")
+    await stored(edge, range(900), keys=3)
+
+    @office.on(COUNTS, concurrency=3, name="save")
+    async def hang(event: Event[int]) -> None:
+        if event.key == "0":
+            await asyncio.Event().wait()
+
+    await mesh.until(lambda: hang.counters["handled"] == 600)
+    await mesh.advance(1)
+    if end == "kill":
+        mesh.kill("office")
+    office = await mesh.restart("office")
+    again: list[int] = []
+    office.on(COUNTS, name="save")(again.append)
+    await mesh.advance(5)
+    assert again == list(range(0, 900, 3))
+
+
+async def test_calls_run_at_once_up_to_the_concurrency_and_plain_ones_leave_the_loop_free(
+    mesh: SimulatedMesh,
+) -> None:
+    edge, office = await mesh.start("edge", "office")
+    await stored(edge, range(40))
+    threads: set[int] = set()
+
+    @office.on(COUNTS, concurrency=10)
+    def slow(_: int) -> None:
+        threads.add(threading.get_ident())
+        time.sleep(10)
+
+    await mesh.advance(35)
+    assert slow.counters["handled"] == 30
+    assert len(threads) == 10
+    assert await problems(mesh) == ""
+
+
+async def test_a_batch_waits_until_it_is_full_or_has_lingered(mesh: SimulatedMesh) -> None:
+    edge, office = await mesh.start("edge", "office")
+    await stored(edge, range(25))
+    batches: list[list[int]] = []
+
+    @office.on(COUNTS, batch=10, linger="5s")
+    async def save(events: list[Event[int]]) -> None:
+        batches.append([event.value for event in events])
+
+    await mesh.advance(2)
+    await stored(edge, range(25, 27))
+    assert [len(batch) for batch in batches] == [10, 10]
+    await mesh.advance(4)
+    assert batches[2:] == [list(range(20, 27))]
+
+
+@pytest.mark.parametrize("error", [Rejected("no such customer"), KeyError("no such customer")])
+async def test_only_the_bad_event_of_a_batch_becomes_a_dead_letter_and_can_be_redriven(
+    mesh: SimulatedMesh, error: Exception
+) -> None:
+    mesh.allow_failures("no such customer")
+    edge, office = await mesh.start("edge", "office")
+    shared = await stored(edge, range(100))
+    saved: list[int] = []
+    bad = {37}
+
+    async def save(numbers: list[int]) -> None:
+        if bad.intersection(numbers):
+            raise error
+        saved.extend(numbers)
+
+    office.on(COUNTS, batch=50, retry=Retry(2))(save)
+    await shared.reached("stored")
+    assert saved == [number for number in range(100) if number != 37]
+
+    office = await mesh.restart("office")
+    handler = office.on(COUNTS, batch=50, retry=Retry(2))(save)
+    await handler.ready()
+    assert "meshfold reader show office save" in await problems(mesh)
+    (letter,) = (await mesh.command("reader show office save --json")).json["dead_letters"]
+    assert "no such customer" in letter["reason"]
+    assert (await mesh.command(f"reader show office save --event {letter['event']}")).out.endswith("37\n")
+
+    await mesh.command("reader redrive office save")
+    await mesh.advance(5)
+    assert handler.counters["dead_letters"] == 1
+    bad.clear()
+    await mesh.command("reader redrive office save")
+    await mesh.until(lambda: not handler.counters["dead_letters"])
+    assert saved[99:] == [37]
+    handler = (await mesh.restart("office")).on(COUNTS, batch=50)(save)
+    await handler.ready()
+    assert await problems(mesh) == ""
+
+
+async def test_an_event_that_ends_the_process_becomes_a_dead_letter(mesh: SimulatedMesh) -> None:
+    edge, _ = await mesh.start("edge", "office")
+    await stored(edge, range(20))
+    saved: set[int] = set()
+    entered: list[int] = []
+
+    async def save(number: int) -> None:
+        if number == 11:
+            entered.append(number)
+            await asyncio.Event().wait()
+        saved.add(number)
+
+    for _ in range(6):
+        before = len(entered)
+        handler = (await mesh.restart("office")).on(COUNTS, concurrency=4)(save)
+        await mesh.advance(2)
+        if len(entered) > before:
+            mesh.kill("office")
+    assert len(entered) == 5
+    assert saved == set(range(20)) - {11}
+    assert handler.counters["dead_letters"] == 1
+
+
+async def test_on_a_live_route_a_failure_is_counted_and_not_repeated(mesh: SimulatedMesh) -> None:
+    mesh.allow_failures("ZeroDivisionError")
+    edge, office = await mesh.start("edge", "office")
+    await edge.share(COUNTS).ready()
+    results: list[float] = []
+    handler = office.on(COUNTS, name="divide")(lambda number: results.append(6 / number))
+    await handler.ready()
+    edge.graph.publish_many(COUNTS, [1, 0, 2])
+    await mesh.advance(10)
+    assert results == [6, 3]
+    assert (handler.counters["failed"], handler.counters["given_up"]) == (1, 1)
+    assert office.graph.failures()[0] == 1
+
+
+async def test_a_handler_that_starts_before_its_producer_changes_to_the_store(mesh: SimulatedMesh) -> None:
+    edge, office = await mesh.start("edge", "office")
+    saved: list[int] = []
+    await office.on(COUNTS, name="save")(saved.append).ready()
+    await mesh.advance(100)
+    shared = await stored(edge, range(5))
+    await shared.reached("stored", 10)
+    assert saved == list(range(5))
+
+
+async def test_handlers_of_one_route_have_their_own_positions_and_get_the_events_of_their_node(
+    mesh: SimulatedMesh,
+) -> None:
+    edge = await mesh.start("edge")
+    await stored(edge, range(3))
+    calls = Counter[str]()
+    for name in ("first", "second"):
+        edge.on(COUNTS, name=name)(lambda _, name=name: calls.update([name]))  # type: ignore[misc]
+    await mesh.until(lambda: calls == {"first": 3, "second": 3})
+    with pytest.raises(WiringError, match="named first already"):
+        edge.on(COUNTS, name="first")(print)
+    with pytest.raises(WiringError, match="named first already"):
+        edge.read(COUNTS, name="first")
+
+
+async def test_a_coroutine_that_a_plain_function_returns_is_awaited(mesh: SimulatedMesh) -> None:
+    edge, office = await mesh.start("edge", "office")
+    shared = await stored(edge, range(3))
+    saved: list[int] = []
+
+    async def save(table: list[int], number: int) -> None:
+        table.append(number)
+
+    office.on(COUNTS, name="save")(lambda number: save(saved, number))
+    await shared.reached("stored")
+    assert saved == [0, 1, 2]
+
+
+def _generator(_: int) -> Any:
+    yield
+
+
+@pytest.mark.parametrize(
+    ("function", "options"),
+    [
+        (lambda _: None, {}),
+        (_generator, {}),
+        (lambda: None, {"name": "a"}),
+        (print, {"concurrency": 0}),
+        (print, {"batch": 0}),
+        (print, {"linger": 1}),
+        (print, {"batch": 2, "linger": "soon"}),
+        (print, {"retry": 5}),
+        (print, {"contract": "latest"}),
+        (print, {"contract": "at_most_once", "since": "last"}),
+    ],
+)
+async def test_what_cannot_be_a_handler_is_refused(
+    mesh: SimulatedMesh, function: Any, options: dict[str, Any]
+) -> None:
+    hub = mesh.node("hub")
+    assert hub is not None
+    with pytest.raises(WiringError):
+        hub.on(COUNTS, **options)(function)
+
+
+async def test_a_handler_waits_for_a_newer_program_and_puts_its_events_aside_after_a_rollback(
+    mesh: SimulatedMesh,
+) -> None:
+    edge, office = await mesh.start("edge", "office")
+    await stored(edge, range(2))
+    saved: list[int] = []
+    handler = office.on(COUNTS, name="save")(saved.append)
+    edge = await mesh.restart("edge")
+    shared = edge.share(NEWER, contract="at_least_once")
+    edge.graph.publish_many(NEWER, ["a", "b"])
+    await shared.reached("durable")
+    await mesh.advance(30)
+    assert "waits for a program with a newer version" in await problems(mesh)
+    assert handler.counters["dead_letters"] == 0
+
+    await stored(await mesh.restart("edge"), range(2, 4))
+    await mesh.until(lambda: saved == [0, 1, 2, 3])
+    assert handler.counters["dropped"] == {"dead_letter": 2}
+
+    texts: list[str] = []
+    await (await mesh.restart("office")).on(NEWER, name="save")(texts.append).ready()
+    await mesh.command("reader redrive office save")
+    await mesh.until(lambda: texts == ["a", "b"])
