@@ -8,10 +8,11 @@ from functools import partial
 from typing import Any
 
 import pytest
-from meshfold.core import Graph, Schema, route
+from meshfold.core import Graph, Retry, Schema, route
 from meshfold.core.errors import WiringError
 from meshfold.core.middleware import Layer, Middleware
 from meshfold.core.operators.pipeline import Pipeline
+from meshfold.core.sensors import ManagedRunLoop, RetryLoop
 
 AMOUNTS = route("shop", "sales", "amount", schema=Schema.int())
 APPROVED = route("shop", "sales", "approved", schema=Schema.int())
@@ -93,3 +94,24 @@ async def test_a_function_that_returns_a_coroutine_has_failed(how: str) -> None:
         graph.publish(AMOUNTS, 7)
         failure = await asyncio.wait_for(anext(failures), WAIT_S)
         assert "returned a coroutine" in failure.value.error
+
+
+class AsyncHook(Middleware):
+    async def deliver(self, event: Any, go: Any) -> Any:
+        return go(event)
+
+
+PLACES: dict[str, Callable[[Graph, Any], object]] = {
+    "mapper": lambda _, function: Schema.int(version=2).accepts(Schema.int(), function),
+    "run loop": lambda _, function: ManagedRunLoop(function, 1.0),
+    "retry loop": lambda _, function: RetryLoop(Retry(1)).call(function),
+    "audit": lambda graph, function: graph.access.audit_to(function),
+    "tap": lambda graph, function: graph.links.tap(AMOUNTS, on_ready=function),
+    "hook": lambda graph, _: Layer(graph, AsyncHook()),
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_place_that_cannot_await_refuses_an_async_function(place: str) -> None:
+    with Graph() as graph, pytest.raises(WiringError, match="is async"):
+        PLACES[place](graph, Table())

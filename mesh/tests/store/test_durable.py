@@ -50,6 +50,8 @@ async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: Loc
             assert (await anext(stream)).value == number
             if number < 5000 and not number % 50:
                 edge.graph.publish(COUNTS, 5000 + number // 50)
+        # Until then, the last event is not finished.
+        stream.close()
         await shared.reached("stored", WAIT_S)
         await eventually(lambda: values(live[-1:]) == [5099])
         flow = await reader.query(ROWS, AskRows(ACCOUNTING), node="reader")

@@ -19,6 +19,7 @@ from meshfold.consensus.timing import LEASE_S, LeaseTiming, check_lease
 from meshfold.consensus.token import Token
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import Fenced, MeshfoldError, NoQuorum, NotLeader, TransportClosed, TransportTimeout
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.ports import Clock
 
 __all__ = ("Candidate", "Electorate", "Granted", "Lease")
@@ -134,6 +135,7 @@ class Lease:
 
         It does not run after `resign`.
         """
+        require_plain("a lease", call)
         if self.lost:
             call()
         else:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
 
 from meshfold._native import refuse_coroutine
 from meshfold.core.errors import WiringError
-from meshfold.core.kernel.async_functions import refuse_async
+from meshfold.core.model.async_functions import refuse_async, require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 
@@ -60,6 +60,7 @@ class Layer:
                     fix="derive it from Middleware",
                     item="middleware",
                 )
+            require_plain("a layer", hook.publish, hook.deliver)
         if not hooks or len(hooks) > HOOKS_MAX:
             raise WiringError(
                 f"a layer cannot have {len(hooks)} hooks", fix=f"use 1 to {HOOKS_MAX}", item="middleware"

@@ -20,6 +20,7 @@ from typing import Any, Final, NoReturn, Self
 
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.core.model.address import Address
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.registry import Action
 from meshfold.core.model.route import Route
 from meshfold.core.ports.access import Decision, Reason
@@ -274,6 +275,7 @@ class Access:
 
     def audit_to(self, tell: Callable[[AuditEntry], object] | None) -> None:
         """Set a function that receives every new audit entry, for instance to publish it or write it to an event log."""
+        require_plain("the audit", tell)
         self._tell = tell
 
     def entries(self, since: int = 0) -> Iterator[AuditEntry]:

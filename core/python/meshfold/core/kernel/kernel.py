@@ -35,7 +35,6 @@ from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Wake
 from meshfold.core.errors import WouldBlock
 from meshfold.core.kernel.alarm import advance_if_alive, start_alarm
-from meshfold.core.kernel.async_functions import is_async
 from meshfold.core.kernel.columns import COLUMN_EVENTS_MAX, check_columnar
 from meshfold.core.kernel.dispatcher import Dispatcher, in_loop
 from meshfold.core.kernel.edge import EdgeNote, Subscription
@@ -43,6 +42,7 @@ from meshfold.core.kernel.queue_note import EdgeQueueNote
 from meshfold.core.kernel.replay import Replayed, replay
 from meshfold.core.kernel.stream import Stream
 from meshfold.core.model.arguments import check_capacity
+from meshfold.core.model.async_functions import is_async
 from meshfold.core.model.clocks import SystemClock
 from meshfold.core.model.event import Event, EventsByKey
 from meshfold.core.model.policy import overflow_rule
@@ -214,7 +214,7 @@ class Kernel(GraphBase, Closing):
         That counts as a failure.
 
         An `fn` that raises does not stop the publisher or other observers. Its error is counted in `failures()`. A named
-        reader of the store saves no position behind that event, so its next run delivers it again.
+        reader of the store saves no position behind that event, so its next run delivers it again. `Node.on` tries again at once.
 
         >>> seen = []
         >>> with graph.observe(celsius, lambda event: seen.append(event.value)):

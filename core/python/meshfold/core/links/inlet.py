@@ -28,6 +28,7 @@ from meshfold._native import (
 )
 from meshfold.core.errors import MeshfoldError, WouldBlock
 from meshfold.core.kernel.failures import report_failure
+from meshfold.core.model.async_functions import require_plain
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
@@ -224,6 +225,7 @@ class Inlet:
 
         It is called on the thread that returned the credit, so it must be fast.
         """
+        require_plain("an inlet", call)
         self._told = call
 
     def expect(self, producer: bytes, incarnation: bytes, last_seq: int) -> int:

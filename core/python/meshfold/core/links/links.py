@@ -12,6 +12,7 @@ from meshfold.core.links.inlet import Inlet
 from meshfold.core.links.link import Link
 from meshfold.core.links.tap import Tap
 from meshfold.core.model.arguments import check_capacity
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.policy import CREDIT_CLASSES, FlowPolicy, overflow_rule
 from meshfold.core.model.registry import Contract, Overflow
 from meshfold.core.model.route import Route, require_same_schema
@@ -57,6 +58,7 @@ class Links:
         :param on_ready: called on the publishing thread when the queue is no longer empty; must be fast
         :raises WiringError: for an ephemeral route, an unknown overflow rule, or a capacity below 1
         """
+        require_plain("a tap", on_ready)
         if r.addr.layer == "ephemeral":
             raise WiringError(
                 f"{r.text} is ephemeral and therefore private",

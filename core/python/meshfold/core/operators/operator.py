@@ -22,8 +22,8 @@ from meshfold._native import (
 )
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import MeshfoldError, WiringError
-from meshfold.core.kernel.async_functions import refuse_async
 from meshfold.core.kernel.edge import Edge, EdgeNote, sum_counters
+from meshfold.core.model.async_functions import refuse_async
 from meshfold.core.operators.stage import Fold
 
 if TYPE_CHECKING:

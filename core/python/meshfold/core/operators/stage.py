@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
 from meshfold.core.errors import WiringError
-from meshfold.core.kernel.async_functions import refuse_async
+from meshfold.core.model.async_functions import refuse_async
 from meshfold.core.operators.expressions import Aggregate, Expr
 
 if TYPE_CHECKING:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack,
 from meshfold._native import publish_reference, wall_ns
 from meshfold.core.errors import PayloadDamaged, PayloadGone, WiringError, WouldBlock
 from meshfold.core.model.arguments import check_choice, check_size
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 from meshfold.core.payloads.cache import SharedFetch
@@ -54,6 +55,9 @@ class LazyPayloadSource:
     logical_length_bytes: int | None = None
     digest: bytes | None = None
     codec_id: str = ""
+
+    def __post_init__(self) -> None:
+        require_plain("a lazy payload", self.open)
 
 
 @dataclass(frozen=True, slots=True)

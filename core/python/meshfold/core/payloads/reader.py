@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshfold.core.files import sync_path
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, Fetch
 
 if TYPE_CHECKING:
@@ -80,6 +81,7 @@ class PayloadReader(io.RawIOBase):
         :param progress: called after each chunk with the number of bytes that are done
         :raises OSError: if the file cannot be written
         """
+        require_plain("save", progress)
         target = Path(path)
         unfinished = target.with_name(f"{target.name}.part")
         unfinished.touch(0o600)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeV
 
 from meshfold._native import decode_scalar, encode_scalar
 from meshfold.core.errors import DecodeError, EncodeError, MeshfoldError, SchemaMismatch
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.schema.codec import (
     SCALARS,
     UNFIT,
@@ -355,6 +356,7 @@ class Schema(Generic[T]):
         :raises SchemaMismatch: with reason `compat` if the versions are not compatible without a mapper, or `older` is
             registered already
         """
+        require_plain("a schema", mapper)
         from meshfold.core.schema.contract import register
 
         schema: Schema[Any] = older if isinstance(older, Schema) else Schema.of(older)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from meshfold.core.errors import WiringError
+from meshfold.core.model.async_functions import require_plain
 
 __all__ = ("DelimitedMessageBuffer", "FrameAssembler", "Framer", "crc16")
 
@@ -89,6 +90,7 @@ class FrameAssembler:
         max_bytes: int = MESSAGE_BYTES_MAX,
         checksum: Callable[[bytes], int] = crc16,
     ) -> None:
+        require_plain("a framer", checksum)
         if not start or not 1 <= max_bytes <= 0xFFFF:
             raise WiringError(
                 "the start marker is empty or max_bytes is out of range",

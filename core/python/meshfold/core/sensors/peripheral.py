@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar
 
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.kernel.kernel import Kernel
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 from meshfold.core.sensors.framing import Framer
@@ -44,6 +45,7 @@ class PeripheralAdapter(Closing, Generic[T]):
         framer: Framer,
         decode: Callable[[bytes], T | None],
     ) -> None:
+        require_plain("a peripheral", decode)
         self._fd = fd
         self._source = source
         self._framer = framer
@@ -121,6 +123,7 @@ class DuplexPeripheralAdapter(PeripheralAdapter[T], Generic[T, C]):
         encode: Callable[[C], bytes],
         capacity: int = 64,
     ) -> None:
+        require_plain("a peripheral", encode)
         super().__init__(fd, source, framer, decode)
 
         def write(event: Event[Any]) -> None:

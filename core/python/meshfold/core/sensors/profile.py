@@ -13,6 +13,7 @@ from typing import Any, Self
 
 from meshfold.core.errors import WiringError
 from meshfold.core.graph import Graph
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 
@@ -70,6 +71,7 @@ class EmbeddedDeviceProfile:
         :param run: makes the device work for the time to be measured. It must publish at least two events
         :raises WiringError: if there are fewer than two events
         """
+        require_plain("a profile", run)
         with graph.stream(
             route, replay_latest=False, capacity=INSPECT_EVENTS_MAX, overflow="drop_oldest"
         ) as stream:

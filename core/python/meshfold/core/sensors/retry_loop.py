@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.clocks import SystemClock
 from meshfold.core.model.failure_policy import Retry, plain_retry
 
@@ -39,6 +40,7 @@ class RetryLoop:
 
         :raises Exception: the error of the last attempt. KeyboardInterrupt and similar exceptions are not retried
         """
+        require_plain("RetryLoop", work)
         for attempt in range(1, self._retry.times + 1):
             try:
                 return work()

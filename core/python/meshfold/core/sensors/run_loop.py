@@ -8,6 +8,7 @@ from time import monotonic
 from typing import Self
 
 from meshfold.core.errors import WiringError
+from meshfold.core.model.async_functions import require_plain
 
 __all__ = ("ManagedRunLoop",)
 
@@ -25,6 +26,7 @@ class ManagedRunLoop:
     """
 
     def __init__(self, step: Callable[[], object], period_s: float, *, name: str = "run loop") -> None:
+        require_plain("a run loop", step)
         if not period_s > 0:
             raise WiringError(f"the period cannot be {period_s} s", fix="use more than 0 s", item="period_s")
         self._step = step

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Generic, TypeVar, Unpack
 
 from meshfold.core.kernel.kernel import Kernel
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.event import Event
 from meshfold.core.model.failure_policy import Retry
@@ -37,6 +38,7 @@ class LocalSensorSource(Generic[T]):
         health: SensorHealthWatchdog | None = None,
         clock: Sleeper | None = None,
     ) -> None:
+        require_plain("a sensor", read)
         self._source = ReactiveSensorSource(graph, route, health=health)
         self._read = read
         self._retry = RetryLoop(retry or Retry(2), clock)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from meshfold.core.errors import WiringError
 from meshfold.core.flow.connections import connect
 from meshfold.core.kernel.edge import Edge
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.route import Route, require_same_schema
 from meshfold.core.operators.operator import Operator
 from meshfold.core.operators.pipeline import Pipeline
@@ -138,6 +139,7 @@ class Shapes:
         :raises SchemaMismatch: if a sink has another schema
         :raises WiringError: for an unknown `by`, for no sinks or more than 64, or if it would close a cycle
         """
+        require_plain("a split", by)
         _some(sinks, "sinks")
         for sink in sinks:
             require_same_schema(source, sink, _ONE_SCHEMA)

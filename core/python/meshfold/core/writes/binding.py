@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from meshfold._native import operators, own, publish_owned
 from meshfold.core.errors import WiringError
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.registry import Taint
 from meshfold.core.model.route import Route, route
@@ -65,6 +66,7 @@ class WriteBinding(Generic[I, O]):
     report_within: float | None = None
 
     def __post_init__(self) -> None:
+        require_plain("a write binding", self.reconcile)
         routes: list[Route[Any]] = [self.request, self.desired, self.reported, self.effective]
         if len({(r.addr.owner, r.addr.family, r.addr.stream) for r in routes}) > 1:
             raise WiringError(

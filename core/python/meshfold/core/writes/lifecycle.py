@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Generic, Literal, TypeVar
 
 from meshfold._native import now_ns
 from meshfold.core.kernel.edge import Edge
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.failure_policy import Retry, plain_retry
 from meshfold.core.writes.binding import Shadow
@@ -59,6 +60,7 @@ class Lifecycle(Generic[I, O]):
         plan: Callable[[I, O | None], I] | None = None,
         retry: Retry | None = None,
     ) -> None:
+        require_plain("a lifecycle", matches, plan)
         self._shadow = shadow
         self._graph = graph
         self._matches = matches

@@ -12,6 +12,7 @@ from meshfold._native import edges, frozen, now_ns, operators, publish_owned
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import WiringError
 from meshfold.core.kernel.edge import Edge
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route, route
 from meshfold.core.operators.operator import Operator
@@ -216,6 +217,9 @@ class ReadThenWriteNextEpochStep(Generic[T, U]):
     output: Route[U]
     transform: Callable[[T], U]
     epochs: Route[int]
+
+    def __post_init__(self) -> None:
+        require_plain("a control loop", self.transform)
 
     @classmethod
     def map(

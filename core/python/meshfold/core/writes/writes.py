@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 from meshfold._native import declare
 from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.event import Event
 from meshfold.core.model.failure_policy import Retry, plain_retry
@@ -237,6 +238,7 @@ class Writes:
         :param max_age: seconds after which an input is too old, for `missing="expire"`
         :raises WiringError: if a loop with this name exists, or `missing` is unknown
         """
+        require_plain("a control loop", step)
         check_choice("policy", missing, get_args(Missing))
         if name in self._state.loops:
             raise WiringError(f"a loop named {name} exists already", fix="use another name", item=name)

@@ -114,13 +114,13 @@ class HistoryRead(CursorRead):
                 item="name",
             )
 
-    async def _wait_for_room(self) -> None:
+    async def _wait_for_room(self, *, in_batch: bool = False) -> None:
         downstream = self._downstream
         await poll_until(lambda: not downstream.full())
         if downstream.actors_s >= FINISH_S:
             # Only actors that are idle are known to have finished.
             await poll_until(downstream.is_processed)
-        if self._in_cut:
+        if self._in_cut and (not in_batch or self._delivered - self._counted >= self._steps.size.events):
             began_s = self._loop.time()
             await self._committer.may_read.wait()
             # A cut waits for the observers, so this is their time for the last steps.
@@ -149,7 +149,7 @@ class HistoryRead(CursorRead):
             first = stop
             await self._give_turn()
             if first < end:
-                await self._wait_for_room()
+                await self._wait_for_room(in_batch=True)
 
     def _next_size(self) -> int:
         if self.cursor.guard.is_careful:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from typing import Any, Final
 from meshfold._native import known_routes, pack_event, published, push_events, restore
 from meshfold.core import Event, Graph, ManualClock, Route
 from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
+from meshfold.core.model.async_functions import is_async
 from meshfold.core.operators.graph_state import capture_state, restore_state
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.packed import convert_event, described, split_described
@@ -43,7 +43,7 @@ class OperatorWiring:
 
         :raises WiringError: if it reads no route, or installs something whose state cannot be saved
         """
-        if inspect.iscoroutinefunction(build):
+        if is_async(build):
             raise WiringError(f"the function of {name} is async", fix="use a plain function", item=name)
         with Graph(clock=ManualClock()) as graph:
             with graph.part("work") as part:

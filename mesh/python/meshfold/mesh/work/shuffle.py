@@ -19,6 +19,7 @@ import msgspec
 from meshfold._native import pack_events, partition_events, plain_scalar
 from meshfold.core import Event, Route
 from meshfold.core.errors import WiringError
+from meshfold.core.model.async_functions import require_plain
 from meshfold.core.operators.expressions import Expr
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.operators_task import OperatorsTask, OperatorWiring
@@ -48,6 +49,7 @@ def partitioned_specs(
 
     :raises WiringError: for a number of partitions out of range, or a key of a route that the work does not read
     """
+    require_plain("partitioned work", *keys.values())
     if not 1 <= partitions <= PARTITIONS_MAX:
         raise WiringError(
             f"{name} cannot have {partitions} partitions", fix=f"use 1 to {PARTITIONS_MAX}", item="partitions"

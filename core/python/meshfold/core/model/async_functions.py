@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from meshfold.core.errors import WiringError
 
-__all__ = ("is_async", "refuse_async")
+__all__ = ("is_async", "refuse_async", "require_plain")
 
 _OBSERVE_A_ROUTE: Final = (
     "use a plain function, or end the pipeline with `into(route)` and give the async one to `graph.observe`"
@@ -31,3 +31,12 @@ def refuse_async(function: Callable[..., Any], user: str = "a pipeline", fix: st
     if is_async(function):
         name = getattr(function, "__qualname__", type(function).__name__)
         raise WiringError(f"{name} is async, and {user} cannot await it", fix=fix, item=name)
+
+
+def require_plain(user: str, *functions: object) -> None:
+    """Raise `WiringError` if one of the arguments is an async function. Those that are no functions are left out.
+
+    :param user: what would call them, for the error message
+    """
+    for function in filter(callable, functions):
+        refuse_async(function, user, "use a plain function")
