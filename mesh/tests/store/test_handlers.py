@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from meshfold.core import Event, Rejected, Retry, Route, Schema
 from meshfold.core.errors import TransportTimeout, WiringError
-from meshfold.mesh import Bridge, Node
+from meshfold.mesh import Bridge, Handler, Node
 from meshfold.testing import SimulatedMesh
 from storing import COUNTS
 
@@ -181,7 +181,7 @@ async def test_on_a_live_route_a_failure_is_counted_and_not_repeated(mesh: Simul
     edge, office = await mesh.start("edge", "office")
     await edge.share(COUNTS).ready()
     results: list[float] = []
-    handler = office.on(COUNTS, name="divide")(lambda number: results.append(6 / number))
+    handler: Handler[int, Any] = office.on(COUNTS, name="divide")(lambda number: results.append(6 / number))
     await handler.ready()
     edge.graph.publish_many(COUNTS, [1, 0, 2])
     await mesh.advance(10)
@@ -279,3 +279,35 @@ async def test_a_handler_waits_for_a_newer_program_and_puts_its_events_aside_aft
     await (await mesh.restart("office")).on(NEWER, name="save")(texts.append).ready()
     await mesh.command("reader redrive office save")
     await mesh.until(lambda: texts == ["a", "b"])
+
+
+async def test_a_named_reader_waits_for_the_handler_of_a_route_that_it_feeds(mesh: SimulatedMesh) -> None:
+    derived = Route.parse("office/line/derived", schema=Schema.int())
+    edge, office = await mesh.start("edge", "office")
+    shared = await stored(edge, range(3))
+    database = asyncio.Event()
+
+    @office.on(derived, concurrency=3)
+    async def save(number: int) -> None:
+        if number == 1:
+            await database.wait()
+
+    office.graph.pipe(COUNTS).into(derived)
+    office.read(COUNTS, name="billing")
+    with pytest.raises(TransportTimeout):
+        await shared.reached("stored", 10)
+    assert save.counters["handled"] == 2
+    database.set()
+    await shared.reached("stored", 10)
+
+
+async def test_a_handler_and_a_reader_of_one_route_can_start_before_its_producer(mesh: SimulatedMesh) -> None:
+    edge, office = await mesh.start("edge", "office")
+    saved: list[int] = []
+    office.on(COUNTS, name="save")(saved.append)
+    office.read(COUNTS, name="billing")
+    await mesh.advance(100)
+    await stored(edge, range(3))
+    await mesh.advance(10)
+    assert saved == [0, 1, 2]
+    assert await problems(mesh) == ""

@@ -12,7 +12,7 @@ import pytest
 from meshfold.core import Event, Schema, route, value
 from meshfold.core.actors import Network, actor
 from meshfold.core.errors import TransportTimeout, WiringError
-from meshfold.mesh import Bridge, Node
+from meshfold.mesh import Bridge, Handler, Node
 from meshfold.testing import SimulatedMesh
 from storing import COUNTS, collect, values
 
@@ -176,7 +176,7 @@ async def test_an_event_that_always_fails_can_be_skipped_alone(mesh: SimulatedMe
     shared = await stored(edge, range(5))
     events = collect(office)
     office.graph.observe(COUNTS, lambda event: 1 / (event.value - 2))
-    handler = office.on(COUNTS, name="divide")(lambda number: 1 / (number - 2))
+    handler: Handler[int, Any] = office.on(COUNTS, name="divide")(lambda number: 1 / (number - 2))
     bridge = office.read(COUNTS, name="billing")
     await mesh.until(lambda: len(events) == 5)
     for name in ("billing", "divide"):

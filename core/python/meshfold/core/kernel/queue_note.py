@@ -55,6 +55,11 @@ class QueueNote(EdgeNote, ABC):
         """Whether the user chose a rule that drops events."""
         return self.overflow not in (None, Overflow.BLOCK, Overflow.REJECT)
 
+    def found_empty(self) -> None:
+        """Note that the reader of a stream has asked for a further event, so it is through with all that it took."""
+        if self.kind == "stream":
+            self.handled = self.levels().taken
+
     def interrupt(self, error: BaseException) -> None:
         """Note that an exception has left the block of a stream. That is a failure if the last event was not finished."""
         if self.handled < self.levels().taken:

@@ -38,7 +38,7 @@ class Stream(Subscription, Readable[Event[T]], Generic[T]):
         event = self._queue.pop()
         if event is not None:
             return (event,)
-        self._progress.handled = self._progress.levels().taken
+        self._progress.found_empty()
         return None if self._queue.open else ()
 
     def _interrupted(self, error: BaseException) -> None:
@@ -68,5 +68,5 @@ class Stream(Subscription, Readable[Event[T]], Generic[T]):
         columns = take_columns(self._queue, self._route)
         if columns is not None:
             return (columns,)
-        self._progress.handled = self._progress.levels().taken
+        self._progress.found_empty()
         return None if self._queue.open else ()

@@ -31,7 +31,15 @@ if TYPE_CHECKING:
     from meshfold.core.kernel.queue_note import QueueNote
     from meshfold.core.model.route import Route
 
-__all__ = ("Background", "Installed", "Operator", "folds_of", "install", "restore_operator", "saved_routes_of")
+__all__ = (
+    "Background",
+    "Installed",
+    "Operator",
+    "folds_of",
+    "install",
+    "restore_operator",
+    "saved_routes_of",
+)
 
 #: For each stage of Python functions, the functions and how each is called.
 Functions = Sequence[Sequence[tuple[str, Callable[..., Any]]]]

@@ -7,22 +7,20 @@ know the route, and begins at its first event.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter
-from collections.abc import Sequence
 from typing import Any, Final, Self
 
-from meshfold.core import Event, Retry, Route
+from meshfold.core import Retry, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import first_of, wait_for_event
-from meshfold.core.errors import MeshfoldError
+from meshfold.core.errors import MeshfoldError, TransportTimeout
 from meshfold.mesh.base.supervised import State
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.factory import BridgeFactory
+from meshfold.mesh.live.graph_events import GraphEvents
 from meshfold.mesh.live.handler_calls import HandlerCalls
 from meshfold.mesh.live.handler_spec import HandlerSpec
-from meshfold.mesh.live.lanes import WaitingEvent
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.lazy_store import LazyStore
 from meshfold.mesh.store.options import ReadOptions
@@ -40,7 +38,7 @@ PRODUCERS_MAX: Final = 1024
 
 
 class HandlerRun(Bridge):
-    """See `Node.on`. On a live route it implements `EventSource`.
+    """See `Node.on`.
 
     :param options: of the reader of the store; None if the route is read live in any case
     :param is_durable: whether the user has said that it is
@@ -69,13 +67,14 @@ class HandlerRun(Bridge):
         self._options = options
         self._tally: Counter[str] = Counter()
         self._stored: Bridge | None = None
-        self._calls: HandlerCalls[None] | None = None
+        self._calls: HandlerCalls[int] | None = None
         self._is_new_producer = asyncio.Event()
-        self._children = self._scope.child("reader")
         # Before the first await, so that it has what the program publishes next.
-        self._stream = None if is_durable else me.graph.stream(route)
-        self._scope.defer(self._close_stream)
+        self._events = GraphEvents(me.graph, route, spec.name)
+        self._scope.defer(self._events.close)
+        self._children = self._scope.child("reader")
         if options is not None and is_durable:
+            self._events.close(replaced=True)
             self._stored = store.routes.handle(self._children, route, options, spec, source)
         else:
             self._scope.spawn_threadsafe("handling", self._run)
@@ -102,7 +101,7 @@ class HandlerRun(Bridge):
             async with self._children.child("live") as scope:
                 await self._handle_live(scope, contract)
         assert options is not None
-        self._close_stream()
+        self._events.close(replaced=True)
         self._calls = None
         self._stored = self._store.routes.handle(self._children, self.route, options, self._spec, None)
         self._become_ready()
@@ -128,34 +127,46 @@ class HandlerRun(Bridge):
     async def _handle_live(self, scope: Scope, contract: str | None) -> None:
         """Return when the route has become durable."""
         known = self._bridges.incoming.get(self.route.address)
-        if contract == "latest":
-            bridge = self._store.routes.read(self.route, ReadOptions("latest", None, None))
-        else:
-            bridge = self._live.read(self.route)
+        bridge = self._read_live(contract)
         what = f"the handler {self._spec.name} of {self.route.text}"
-        calls = self._calls = HandlerCalls[None](
-            self._graph, scope, self._spec, self._spec.retry or Retry(0), self, what, self._tally
+        calls = self._calls = HandlerCalls[int](
+            self._graph, scope, self._spec, self._spec.retry or Retry(0), self._events, what, self._tally
         )
         scope.defer(calls.stop)
         scope.spawn("waiting for a producer", self._wait_for_producer(bridge))
         if self._options is None or contract == "latest":
             await self._feed(calls, asks=False)
         await first_of(self._feed(calls, asks=True), self._watch())
-        self._close_stream()
+        self._events.close(replaced=True)
         is_used = any(edge.route.address == self.route.address for edge in self._graph.flow.edges())
-        if bridge is not known and not is_used:
+        if bridge is not None and bridge is not known and not is_used:
             await bridge.close()
 
-    async def _wait_for_producer(self, bridge: Bridge) -> None:
-        with contextlib.suppress(MeshfoldError):
-            await bridge.ready(ANSWER_S)
+    def _read_live(self, contract: str | None) -> Bridge | None:
+        """Return the bridge that brings the route into the graph. None if a reader of the store does that already."""
+        stored = self._bridges.stored.get(self.route.address)
+        if stored is not None and stored.state != "closed":
+            return None
+        if contract == "latest":
+            return self._store.routes.read(self.route, ReadOptions("latest", None, None))
+        return self._live.read(self.route)
+
+    async def _wait_for_producer(self, bridge: Bridge | None) -> None:
+        if bridge is not None:
+            try:
+                await bridge.ready(ANSWER_S)
+            except TransportTimeout:
+                pass
+            except MeshfoldError as error:
+                self._fail(error)
+                return
         self._recover()
 
-    async def _feed(self, calls: HandlerCalls[None], *, asks: bool) -> None:
+    async def _feed(self, calls: HandlerCalls[int], *, asks: bool) -> None:
         """Return when the first event of a producer shows that the route has become durable."""
-        assert self._stream is not None
         producers: set[bytes] = set()
-        async for event in self._stream:
+        while (taken := await self._events.next()) is not None:
+            event, ticket = taken
             if asks and event.incarnation not in producers:
                 if len(producers) >= PRODUCERS_MAX:
                     producers.clear()
@@ -163,7 +174,7 @@ class HandlerRun(Bridge):
                 self._is_new_producer.set()
                 if await self._has_become_durable():
                     return
-            calls.add(event, None)
+            calls.add(event, ticket)
             await calls.wait_for_room()
         # The graph was closed.
         await asyncio.Event().wait()
@@ -184,36 +195,17 @@ class HandlerRun(Bridge):
         state = await self._store.routes.log.proofs.state(self.route.address, ANSWER_S)
         return state is not None and state.contract != "latest"
 
-    def _close_stream(self) -> None:
-        stream = self._stream
-        self._stream = None
-        if stream is not None:
-            self._tally["overflow_oldest"] = stream.counters.dropped.get("overflow_oldest", 0)
-            stream.close()
-
-    def handled(self, events: Sequence[WaitingEvent[None]]) -> None:
-        """Do nothing: a live route has no position."""
-
-    def given_up(self, waiting: WaitingEvent[None], reason: str) -> None:
-        """Count an event."""
-        self._tally["given_up"] += 1
-
-    def guard(self, event: Event[Any]) -> None:
-        """Return None: a live event does not come again after a crash."""
-
     @property
     def counters(self) -> dict[str, Any]:
         """See `Handler.counters`."""
         if self._stored is not None:
             return self._stored.counters
-        queue = None if self._stream is None else self._stream.counters
-        dropped = Counter(overflow_oldest=self._tally["overflow_oldest"]) if queue is None else queue.dropped
+        queue = self._events.counters
         return {
             "handled": self._tally["handled"],
             "failed": self._tally["failed"],
-            "waiting": (0 if self._calls is None else self._calls.waiting)
-            + (0 if queue is None else queue.pending),
+            "waiting": queue.pending + (0 if self._calls is None else self._calls.waiting),
             "dead_letters": 0,
-            "given_up": self._tally["given_up"],
-            "dropped": dict(+Counter(dropped)),
+            "given_up": self._events.given_up_events,
+            "dropped": dict(queue.dropped),
         }

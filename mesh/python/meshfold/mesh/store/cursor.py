@@ -34,7 +34,7 @@ from meshfold.mesh.protocol.readers import NoteReader, ReaderOrder, ReaderProgre
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store.acknowledger import Acknowledger
 from meshfold.mesh.store.crash_guard import STRIKES_MAX, CrashGuard
-from meshfold.mesh.store.dead_letters import DeadLetters, ReaderLetter, id_of
+from meshfold.mesh.store.dead_letters import ReaderLetter, ReaderLetters, id_of
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.follower import Follower
 from meshfold.mesh.store.local_store import LocalStore
@@ -87,7 +87,7 @@ class Cursor:
         self.route = route
         self.options = options
         self.key = note_key(route, options)
-        self.letters = DeadLetters(me.clock, route, self.key)
+        self.letters = ReaderLetters(me.clock, route, self.key)
         self.guard = CrashGuard(scope, store, self.key)
         self.progress = Progress()
         self._acknowledger = Acknowledger(log, route)
@@ -233,7 +233,9 @@ class Cursor:
             if opened.letter is not None:
                 self.letters.remove(opened.letter)
                 self._report_letters()
-        self.changed.set()
+        # A reader in a cut asks for that itself.
+        if (events or not pending) and self.options.contract != "effectively_once":
+            self.changed.set()
 
     def bury(self, batch: Batch, reason: str) -> None:
         """Make a dead letter of a batch. Its events still have to be finished."""

@@ -1,4 +1,4 @@
-"""`DeadLetters`: the events that one named reader has put aside, until somebody redrives or discards them.
+"""`ReaderLetters`: the events that one named reader has put aside, until somebody redrives or discards them.
 
 They are in the node's folder, not encrypted, as they were stored: a later version of the program converts them when they are redriven.
 Invariant: a change is written in the same transaction as the first position that has passed its events.
@@ -16,7 +16,7 @@ from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.store.local_store import REMOVED, LocalStore
 
-__all__ = ("DeadLetters", "ReaderLetter", "id_of")
+__all__ = ("ReaderLetter", "ReaderLetters", "id_of")
 
 #: A reader that has so many dead letters, or so many bytes in them, reads no further.
 LETTERS_MAX: Final = 10_000
@@ -47,7 +47,7 @@ class ReaderLetter(NamedTuple):
         return len(self.batch.meta) + len(self.batch.payload or b"")
 
 
-class DeadLetters:
+class ReaderLetters:
     """The dead letters of the reader whose position is the note `key`."""
 
     def __init__(self, clock: HybridClock, route: Route[Any], key: str) -> None:

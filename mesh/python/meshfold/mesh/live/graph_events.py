@@ -1,0 +1,76 @@
+"""`GraphEvents`: the events of a route of the graph, for a handler that does not read them from the store.
+
+To a named reader whose operators publish on the route, it is an observer: the position waits until the handler has returned.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any
+
+from meshfold._native import notes
+from meshfold.core import EdgeCounters, Event, Graph, Overflow, Route
+from meshfold.core.kernel.queue_note import QueueNote
+from meshfold.mesh.live.lanes import WaitingEvent
+
+__all__ = ("GraphEvents",)
+
+
+class GraphEvents:
+    """Has the events from when it is made. Implements `EventSource`, with the number of an event in its queue as the ticket."""
+
+    def __init__(self, graph: Graph, route: Route[Any], name: str) -> None:
+        self._stream = graph.stream(route)
+        self._note: QueueNote = notes(graph)[self._stream.number]
+        self._note.kind = "observer"
+        self._note.name = name
+        #: the tickets of the unfinished events, in order
+        self._open: OrderedDict[int, None] = OrderedDict()
+        self._taken = 0
+        self._final: EdgeCounters | None = None
+        #: events that are not tried again
+        self.given_up_events = 0
+
+    @property
+    def counters(self) -> EdgeCounters:
+        """Those of its queue."""
+        return self._final or self._stream.counters
+
+    async def next(self) -> tuple[Event[Any], int] | None:
+        """Return the next event with its ticket, or None if the graph was closed."""
+        event = await anext(self._stream, None)
+        if event is None:
+            return None
+        self._taken += 1
+        self._open[self._taken] = None
+        return event, self._taken
+
+    def handled(self, events: Sequence[WaitingEvent[int]]) -> None:
+        """Note that events are finished."""
+        for waiting in events:
+            del self._open[waiting.ticket]
+        self._note.handled = next(iter(self._open), self._taken + 1) - 1
+
+    def given_up(self, waiting: WaitingEvent[int], reason: str) -> None:
+        """Count an event. Unless it was only rejected, that is the failure of an observer."""
+        self.given_up_events += 1
+        if waiting.attempts:
+            self._note.error = reason
+            self._note.failures += 1
+        self.handled([waiting])
+
+    def guard(self, event: Event[Any]) -> None:
+        """Return None: only a reader of the store knows of crashes."""
+
+    def close(self, *, replaced: bool = False) -> None:
+        """Take no further events. Idempotent.
+
+        :param replaced: whether the handler gets the unfinished ones from the store, so that nobody has to wait for them here
+        """
+        if self._final is None:
+            self._final = self._stream.counters
+            if replaced:
+                self._note.overflow = Overflow.DROP_OLDEST
+                self._note.handled = self._taken
+            self._stream.close()
