@@ -58,7 +58,6 @@ _LIST: Final = (
         "event_too_large_for_a_state",
         "not handled: summaries",
     ),
-    KnownFailure(),
     KnownFailure(
         "second_producer_shrinks_retention",
         "The last `share` sets the retention, so a script deletes events that their producer keeps for ever.",
