@@ -85,12 +85,6 @@ _LIST: Final = (
         "wrong result: totals",
         layout=only(TOTALS),
     ),
-    KnownFailure(
-        "reader_after_a_rollback",
-        "A named reader stops for good at the first event with a newer schema.",
-        "new_field_at_a_producer_first",
-        "not handled: table",
-    ),
     # Keys and members
     KnownFailure(
         "reader_away_over_a_rotation",

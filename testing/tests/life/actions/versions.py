@@ -9,7 +9,7 @@ from random import Random
 from testing.tests.life.actions.durations import a_moment
 from testing.tests.life.actions.handlers import burst
 from testing.tests.life.gateway import TICK_S
-from testing.tests.life.model.history import QUEUE
+from testing.tests.life.model.history import QUEUE, TABLE
 from testing.tests.life.plant import OFFICE, Plant
 from testing.tests.life.readers import head_office
 from testing.tests.life.records import Version
@@ -86,13 +86,20 @@ async def new_field_worker_by_worker(plant: Plant, dice: Random) -> None:
 
 
 async def new_field_at_a_producer_first(plant: Plant, dice: Random) -> None:
-    """A gateway is upgraded before the readers, and rolled back."""
+    """A gateway is upgraded before the readers, and rolled back. The office gets a version for its dead letters."""
     name = dice.choice(plant.gateways)
     with plant.trouble("newer producer"):
         await plant.deploy(name, schema="noted")
         await plant.mesh.advance(2 * TICK_S)
         await plant.deploy(name, schema=plant.release.schema)
         await plant.restart(OFFICE)
+        # The office puts the newer events aside, and goes on.
+        await plant.mesh.until(lambda: plant.history.counted(TABLE, "dead_letter"))
+        await plant.deploy(OFFICE, schema="noted")
+        await plant.mesh.advance(TICK_S)
+        await plant.mesh.command(f"reader redrive {OFFICE} {TABLE}")
+        await plant.mesh.advance(2 * TICK_S)
+        await plant.deploy(OFFICE, schema=plant.release.schema)
 
 
 async def new_unit(plant: Plant, dice: Random) -> None:

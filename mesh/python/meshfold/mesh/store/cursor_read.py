@@ -55,6 +55,11 @@ class CursorRead(DurableRead):
         #: why the last order was refused
         self.refusal = ""
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether its position and its dead letters are loaded."""
+        return self._follower is not None
+
     @abstractmethod
     async def _begin(self) -> None:
         """Open and start the cursor. It is called again after an error."""

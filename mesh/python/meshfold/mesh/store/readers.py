@@ -60,7 +60,11 @@ class NamedReaders:
 
     def _find(self, address: Address, name: str) -> CursorRead:
         for reader in self._readers():
-            if reader.options.name == name and reader.cursor.note().route == address.text:
+            if (
+                reader.has_begun
+                and reader.options.name == name
+                and reader.cursor.note().route == address.text
+            ):
                 return reader
         raise WiringError(
             f"the reader {name} of {address.short} does not run", fix="start its program", item=name

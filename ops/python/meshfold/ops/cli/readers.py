@@ -313,9 +313,15 @@ def _change_letters(
 
     async def work(node: Node) -> ChangedLetters:
         row = await _find(node, *reader)
-        return await node.query(
-            READER_LETTERS, ChangeLetters(row.route, row.name, action, events or None), node=row.node
-        )
+        request = ChangeLetters(row.route, row.name, action, events or None)
+        try:
+            return await node.query(READER_LETTERS, request, node=row.node)
+        except ConfigError:
+            # The node is not there, or has no reader at all.
+            what = f"the reader {row.name} of {row.node} does not run"
+            raise ConfigError(
+                what, fix="start its program, which has the dead letters", item=row.name
+            ) from None
 
     changed = call.run(work)
     done = "events that are delivered again" if action == "redrive" else "discarded events"
