@@ -335,10 +335,10 @@ def test_operators_have_their_state_back_after_a_restart(tmp_path: Path) -> None
 
 
 @pytest.mark.covers("M60")
-def test_two_operators_of_one_name_are_refused(tmp_path: Path) -> None:
+def test_two_operators_of_one_name_are_both_saved(tmp_path: Path) -> None:
     graph = Graph()
     for r in (NUMBERS, OUT):
         graph.capacitor(r, route("x", "y", r.addr.stream, schema=Schema.int()), demand=ASK, name="same")
         graph.publish(r, 1)
-    with Keyspace(tmp_path / "k") as store, pytest.raises(WiringError, match="same"):
-        save_checkpoint(graph, store)
+    with Keyspace(tmp_path / "k") as store:
+        assert save_checkpoint(graph, store) == 2
