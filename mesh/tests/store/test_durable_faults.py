@@ -168,6 +168,8 @@ async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalM
             bridge = reader.read(COUNTS, name="billing")
             await store(edge, shared, [1])
             await anext(stream)
+            # Asking for the next event finishes this one.
+            assert stream.poll() is None
             await shared.reached("stored", WAIT_S)
             await store(edge, shared, [2])
             await eventually(lambda: bridge.counters["delivered"] == 2)

@@ -57,7 +57,7 @@ class HandlerSpec:
             _check_number("batch", batch, BATCH_MAX)
         elif linger is not None:
             raise WiringError("linger= is the time to fill a batch", fix="pass batch=, too", item="linger")
-        name = name or getattr(function, "__name__", "")
+        name = name or str(getattr(function, "__name__", ""))
         if name in ("", "<lambda>"):
             raise WiringError(
                 "a handler needs a name, under which its position is saved", fix="pass name=", item="name"

@@ -134,14 +134,17 @@ class Downstream:
 
     def is_processed(self) -> bool:
         """Return whether the graph has processed the last delivery, and end that if so. Not inside the block of `delivering`."""
-        if self._delivery is None or not self._is_turn_over():
-            return self._delivery is None
+        if self._delivery is None:
+            return True
+        if not self._is_turn_over():
+            return False
         if not self._actors or self._are_actors_idle():
             self._end_delivery()
-        elif self._actors_since_s is None:
+            return True
+        if self._actors_since_s is None:
             self._actors_since_s = asyncio.get_running_loop().time()
             self.delivered.set()
-        return self._delivery is None
+        return False
 
     def _are_actors_idle(self) -> bool:
         # An event that goes from one actor to another while they are looked at shows in the second round, or as a turn.

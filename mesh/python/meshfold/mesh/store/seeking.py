@@ -18,7 +18,7 @@ class Seeking:
     """One search."""
 
     def __init__(self, since: Literal["last"] | int) -> None:
-        self._since = since
+        self._since: Literal["last"] | int = since
         #: the batch with the first event, and the entry before it. The earlier events of the batch count as seen
         self.start: tuple[Batch, Anchor] | None = None
 
