@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from testing.tests.life.actions.table import ACTIONS, Action
-from testing.tests.life.model.history import TABLE, TOTALS
+from testing.tests.life.model.history import TABLE
 from testing.tests.life.model.violation import Violation
 from testing.tests.life.plan import Plan, plan_of
 from testing.tests.life.world import Layout, only
@@ -39,51 +39,12 @@ class KnownFailure:
 
 
 _LIST: Final = (
-    # Handlers, backlogs and bad events
-    KnownFailure(
-        "backlog_with_slow_function",
-        "A whole batch is one step. If that takes longer than the lease, every term begins at the same place.",
-        "backlog_for_a_slow_function",
-        "not handled: summaries",
-    ),
-    KnownFailure(
-        "stateless_work_fails_after_pause",
-        "One commit gets the outputs of a whole backlog, exceeds `state_bytes`, and the work fails for good.",
-        "backlog_of_large_results",
-        "not handled: summaries",
-    ),
-    KnownFailure(
-        "one_large_event_ends_work",
-        "An event that is larger than `state_bytes` stops a singleton for good.",
-        "event_too_large_for_a_state",
-        "not handled: summaries",
-    ),
+    # The store
     KnownFailure(
         "second_producer_shrinks_retention",
         "The last `share` sets the retention, so a script deletes events that their producer keeps for ever.",
         "second_producer_keeps_less",
         "lost for a wrong reason: table",
-    ),
-    # Versions and schemas
-    KnownFailure(
-        "outputs_after_rollback",
-        "After a rollback, an output begins at number 1 again, so readers drop its events as duplicates.",
-        "rollback_of_a_new_output",
-        "not handled: alarms",
-    ),
-    KnownFailure(
-        "added_input_has_no_history",
-        "A new input of a work begins at the position of the old ones, so the table of its join is empty.",
-        "new_input",
-        "wrong join: totals",
-        layout=only(TOTALS),
-    ),
-    KnownFailure(
-        "changed_partition_key",
-        "Another key is accepted, and the totals of the keys that move begin at 0 again.",
-        "new_partition_key",
-        "wrong result: totals",
-        layout=only(TOTALS),
     ),
     # Keys and members
     KnownFailure(

@@ -13,6 +13,8 @@ from meshfold.mesh.member.authorization import missing_grant
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.protocol.store import DURABLE_STORE, StoreSummary
@@ -25,6 +27,7 @@ from meshfold.security import Authority, Identity, PolicyRecord
 
 if TYPE_CHECKING:
     from meshfold.mesh.work.queues.host_client import HostClient
+    from meshfold.mesh.work.task_client import TaskClient
 
 __all__ = ("Administration",)
 
@@ -40,9 +43,9 @@ class Administration:
         scope: Scope,
         requester: Requester,
         voter_client: VoterClient,
-        queue_host: Callable[[str], HostClient],
+        failover: Failover,
     ) -> None:
-        self._queue_host = queue_host
+        self._failover = failover
         self._me = me
         self._trust = trust
         self._audit = audit
@@ -120,7 +123,11 @@ class Administration:
 
     def queue(self, name: str) -> HostClient:
         """Return what shows a queue, and redrives, cancels and purges its jobs, without declaring it."""
-        return self._queue_host(name)
+        return self._failover.queues.host_of(name)
+
+    def task(self, work: str, task: str) -> TaskClient:
+        """Return what sends the calls of `meshfold.mesh.protocol.work` to the node that runs a task."""
+        return self._failover.task_client(TaskName(work, task))
 
     async def list_voters(self) -> VoterListing:
         """Ask every voter and learner for its state. This needs no majority."""

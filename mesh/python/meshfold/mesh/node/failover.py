@@ -12,18 +12,20 @@ from meshfold.core.errors import WiringError
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.presence.discovery import Discovery
 from meshfold.mesh.protocol.report import TaskRow
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.security import Keyring
+from meshfold.security import Identity, Keyring
 
 if TYPE_CHECKING:
     from meshfold.mesh.store.lazy_store import LazyStore
     from meshfold.mesh.work.queues.queues import Queues
     from meshfold.mesh.work.task import TaskSpec
+    from meshfold.mesh.work.task_client import TaskClient
     from meshfold.mesh.work.term import Term
     from meshfold.mesh.work.work import Work
     from meshfold.mesh.work.works import Works
@@ -84,6 +86,7 @@ class Failover:
             self._store.routes,
             self._voters,
             self.electorate,
+            self._responder,
         )
 
     @cached_property
@@ -91,7 +94,6 @@ class Failover:
         """The declared queues."""
         from meshfold.mesh.work.queues.queues import Queues
 
-        find = self._discovery.find
         return Queues(
             self._me,
             self._trust,
@@ -99,8 +101,24 @@ class Failover:
             self._requester,
             self._responder,
             self.electorate,
-            lambda tag: find(id=tag.hex()),
+            self._find,
         )
+
+    def task_client(self, name: TaskName) -> TaskClient:
+        """Return a connection to whichever node runs a task."""
+        from meshfold.mesh.work.task_client import TaskClient
+
+        directory = self._trust.directory
+        return TaskClient(
+            name, self._me, directory, self._requester, self._responder, self.electorate, self._find
+        )
+
+    async def _find(self, tag: bytes) -> Identity | None:
+        return await self._discovery.find(id=tag.hex())
+
+    def declared(self) -> list[str]:
+        """Return the names of the work and the queues for which this node is a candidate, or would be without a failure."""
+        return [] if self._works is None else self._works.names()
 
     def starter(
         self, lease_s: float, keep: str, keep_bytes: int | None
@@ -118,7 +136,7 @@ class Failover:
     def producer_ended(self, tag: bytes, incarnation: bytes, clean: bool) -> None:
         """Tell the tasks that an incarnation of a producer has ended."""
         for term in self.terms():
-            term.producer_ended(tag, incarnation, clean=clean)
+            term.inputs.producer_ended(tag, incarnation, clean=clean)
 
     def graphs(self) -> list[Graph]:
         """Return the node's own graph, and then those of its tasks."""

@@ -461,6 +461,7 @@ class Node(HandlesEvents):
         keep: str = "7d",
         keep_bytes: int | None = None,
         state_bytes: int = STATE_BYTES,
+        afresh: bool = False,
     ) -> Callable[[Build], Work]:
         """Decorate a function that installs operators. They run on one of the nodes that declare this name, and fail over.
 
@@ -473,6 +474,7 @@ class Node(HandlesEvents):
         :param lease: seconds after which another node takes over from one that has failed, from 0.2 to 60
         :param keep: how long the broker keeps outputs, and `keep_bytes` how many, as for `share`
         :param state_bytes: limit for the state and the outputs of one commit, 1 to 60 MiB. The broker reserves four times as much
+        :param afresh: drop the saved state of operators that this version has changed. Otherwise the work fails here, and names them
         :raises GrantDenied: without OWN on `state.internal.work.NAME.>` and on the outputs, or if an input may not be read
         :raises WiringError: if the name is invalid or in use here, or the function reads no route or installs a queue
         :raises ConfigError: for a lease out of range
@@ -481,7 +483,7 @@ class Node(HandlesEvents):
 
         start = self._running().failover.starter(lease, keep, keep_bytes)
         return lambda build: start(
-            [singleton_spec(name, OperatorWiring.of(name, build, outputs), state_bytes)]
+            [singleton_spec(name, OperatorWiring.of(name, build, outputs, afresh=afresh), state_bytes)]
         )
 
     def partitioned(
@@ -496,6 +498,7 @@ class Node(HandlesEvents):
         keep: str = "7d",
         keep_bytes: int | None = None,
         state_bytes: int = STATE_BYTES,
+        afresh: bool = False,
     ) -> Callable[[Build], Work]:
         """Like `singleton`, but with a graph for each partition of the keys. The partitions are spread over the declaring nodes.
 
@@ -512,7 +515,9 @@ class Node(HandlesEvents):
         start = self._running().failover.starter(lease, keep, keep_bytes)
         keys = {route: by} if isinstance(route, Route) else dict(route)
         return lambda build: start(
-            partitioned_specs(name, OperatorWiring.of(name, build, outputs), keys, partitions, state_bytes)
+            partitioned_specs(
+                name, OperatorWiring.of(name, build, outputs, afresh=afresh), keys, partitions, state_bytes
+            )
         )
 
     def plan_join(
@@ -645,7 +650,7 @@ class Node(HandlesEvents):
             session.scope,
             session.requester,
             session.voter_client,
-            lambda name: session.failover.queues.host_of(name),
+            session.failover,
         )
 
     @property

@@ -145,6 +145,7 @@ class Reporter:
             ),
             totals=sums.totals,
             work=[row for row in self._failover.task_rows() if sight.may_read(row.route)],
+            declares=self._failover.declared(),
             campaigns=self._failover.electorate.campaigns(),
             leads=self._failover.electorate.leads(),
             members=list(self._members()) if asked.members else [],

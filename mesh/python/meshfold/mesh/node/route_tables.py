@@ -192,7 +192,9 @@ class _Tables:
     def _task_flow(self) -> dict[str, list[FlowRow]]:
         directory = self._directory
         return _grouped(
-            (row.route, row) for term in self._terms for row in _with_producers(directory, term.flow())
+            (row.route, row)
+            for term in self._terms
+            for row in _with_producers(directory, term.inputs.flow(self._me.name))
         )
 
     @cached_property

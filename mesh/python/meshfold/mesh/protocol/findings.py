@@ -12,7 +12,7 @@ from meshfold.mesh.protocol.flow_totals import backlogs_of, behind_text, reader_
 from meshfold.mesh.protocol.leaders import answering_voters, control_of, groups_of
 from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.problem import Problem, ProblemKind
-from meshfold.mesh.protocol.report import Report
+from meshfold.mesh.protocol.report import Report, SavedTask
 from meshfold.mesh.protocol.route_rows import Rows
 from meshfold.mesh.protocol.subjects import GROUP
 
@@ -60,18 +60,19 @@ def findings(
         Problem(ProblemKind.UNANSWERED, text.partition(":")[0], "", f"no answer from {text}")
         for text in silent
     ]
+    all_answered = not problems
     for name, report in reports.items():
         believed = voters is None or name in voters
         problems += (_listed(problem, name, reports, believed=believed) for problem in report.problems)
         problems += _of_connection(report)
         problems += _of_machine(report)
         problems += _of_losses(report)
-        problems += _of_queues(report)
+        problems += _of_dead_letters(report)
         if report.link is not None:
             problems += _of_link(name, report.link)
     if voters is not None:
         problems += _of_voters(reports, voters)
-        problems += _of_elections(reports, voters)
+        problems += _of_elections(reports, voters, all_answered=all_answered)
     return sorted(_distinct(problems), key=lambda problem: (problem.severity != "error", problem.line))
 
 
@@ -141,11 +142,16 @@ def _of_link(name: str, link: LinkReport) -> Iterator[Problem]:
             yield Problem(ProblemKind.LINK, name, lane.route, text, "see `meshfold link ls`")
 
 
-def _of_queues(report: Report) -> Iterator[Problem]:
+def _of_dead_letters(report: Report) -> Iterator[Problem]:
     for row in report.work:
         if count := row.gauges.get("dead_letters"):
-            text = f"{report.name}: the queue {row.work} has dead letters: {count}"
-            fix = f"see `meshfold queue show {row.work}`, then use `queue redrive`, or `queue purge --dead`"
+            text = f"{report.name}: {row.work}/{row.task} has dead letters: {count}"
+            fix = f"see `meshfold work show {row.work}`, then use `work redrive` or `work discard`"
+            if row.task == "queue":
+                text = f"{report.name}: the queue {row.work} has dead letters: {count}"
+                fix = (
+                    f"see `meshfold queue show {row.work}`, then use `queue redrive`, or `queue purge --dead`"
+                )
             yield Problem(ProblemKind.DEAD_JOBS, report.name, row.work, text, fix)
 
 
@@ -197,7 +203,9 @@ def _of_voters(reports: Mapping[str, Report], voters: Collection[str]) -> Iterat
         yield Problem(ProblemKind.VOTERS, leader, "elections", text, "try again")
 
 
-def _of_elections(reports: Mapping[str, Report], voters: Collection[str]) -> Iterator[Problem]:
+def _of_elections(
+    reports: Mapping[str, Report], voters: Collection[str], *, all_answered: bool
+) -> Iterator[Problem]:
     groups = groups_of(reports, voters)
     for group in groups:
         for name in group.candidates:
@@ -215,9 +223,28 @@ def _of_elections(reports: Mapping[str, Report], voters: Collection[str]) -> Ite
     for voter in answering_voters(reports, voters).values():
         for saved in voter.saved_tasks:
             if voter.has_elections and saved.election not in taken:
-                text = f"no node is known to run {saved.task}: unless one is starting, start a node that declares the work"
-                fix = f"only if the work has ended for good, remove its state: `meshfold route purge {saved.journal} --yes`"
-                yield Problem(ProblemKind.IDLE_TASK, "", saved.task, text, fix)
+                yield _idle_task(saved, reports, all_answered=all_answered)
+
+
+def _idle_task(saved: SavedTask, reports: Mapping[str, Report], *, all_answered: bool) -> Problem:
+    """Removing the state is advised only if no node can still want it."""
+    work = saved.task.rpartition("/")[0]
+    if declaring := ", ".join(name for name, report in reports.items() if work in report.declares):
+        text = f"no node is known to run {saved.task}, which is declared by {declaring}"
+        return Problem(
+            ProblemKind.IDLE_TASK,
+            "",
+            saved.task,
+            text,
+            "unless it is starting, see the problems of these nodes",
+        )
+    text = (
+        f"no node is known to run {saved.task}: unless one is starting, start a node that declares the work"
+    )
+    fix = (
+        f"only if the work has ended for good, remove its state: `meshfold route purge {saved.journal} --yes`"
+    )
+    return Problem(ProblemKind.IDLE_TASK, "", saved.task, text, fix if all_answered else "")
 
 
 # The rows of routes do not fit a report. So their node applies the following to them, and lists the result.

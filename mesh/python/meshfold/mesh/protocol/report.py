@@ -112,6 +112,8 @@ class Report(Record, frozen=True, kw_only=True):
     shared: Figure = 0
     totals: FlowTotals = FlowTotals()
     work: list[TaskRow] = []
+    #: the names of the work that it declares, whether that runs, waits or has failed
+    declares: list[ElectionName] = []
     #: the elections in which it is a candidate, with the seconds since it last knew of a leader, and those that it leads
     campaigns: dict[ElectionName, Measure] = {}
     leads: list[ElectionName] = []

@@ -159,6 +159,11 @@ class RouteState(Record, frozen=True):
     newest: Anchor = Anchor()
     generation: str = ""
 
+    def is_newer_than(self, version: int) -> bool:
+        """Return whether the schema that a producer has declared last has a higher version."""
+        declared = self.schema.get("version")
+        return isinstance(declared, int) and declared > version
+
 
 class AskState(Record, frozen=True):
     """The query `durable_state`."""

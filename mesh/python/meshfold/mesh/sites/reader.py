@@ -83,6 +83,11 @@ class SiteSource:
         state = await self.log.state(self.mirror)
         return state and msgspec.structs.replace(state, token=ANY_TOKEN)
 
+    async def awaits_newer_program(self, batch: Batch) -> bool:
+        """Return whether the mirror has a higher version. This site does not know the grants of the writer."""
+        state = await self.state(batch.route)
+        return state is not None and state.is_newer_than(batch.route.schema.version)
+
     async def acknowledge(
         self, route: Route[Any], producer: bytes, incarnation: bytes, seq: int, level: str
     ) -> None:

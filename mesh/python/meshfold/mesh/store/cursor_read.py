@@ -130,7 +130,7 @@ class CursorRead(DurableRead):
             if self.options.name is None:
                 raise
             if opened.letter is None:
-                await self._wait_while_newer(error)
+                await self._wait_while_newer(batch, error)
             self._bury(batch, error.what, count)
             self._finish_rest(opened)
         except DecodeError as error:
@@ -146,9 +146,9 @@ class CursorRead(DurableRead):
         self._drop(batch, "dead_letter", count)
         self.cursor.bury(batch, reason)
 
-    async def _wait_while_newer(self, error: SchemaMismatch) -> None:
+    async def _wait_while_newer(self, batch: Batch, error: SchemaMismatch) -> None:
         """Wait while the producers have a higher version than this program. Then the next one will read their events."""
-        while await self._is_outdated():
+        while await self._is_outdated(batch):
             self._fail(error)
             what = f"the reader {self.options.name} waits for a program with a newer version of its schema: {error}"
             self._scope.report("schema", what)
@@ -156,12 +156,10 @@ class CursorRead(DurableRead):
         self._scope.clear("schema")
         self._working()
 
-    async def _is_outdated(self) -> bool:
+    async def _is_outdated(self, batch: Batch) -> bool:
         while True:
             with contextlib.suppress(MeshfoldError):
-                state = await self._log.state(self.route)
-                version = None if state is None else state.schema.get("version")
-                return isinstance(version, int) and version > self.route.schema.version
+                return await self._log.awaits_newer_program(batch)
             await asyncio.sleep(NEWER_S)
 
     @property

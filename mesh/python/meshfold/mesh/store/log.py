@@ -20,6 +20,7 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.converters import sent_description
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.live.sealing_rule import SealingRule
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.policy_sync import PolicySync
@@ -342,6 +343,19 @@ class DurableLog:
     async def note_reader(self, note: NoteReader) -> ReaderOrder | None:
         """Tell the voters how far a reader has come. Return the order that waits for it. Raises as `VoterClient.ask`."""
         return (await self._voters.ask(READER_NOTE, note)).order
+
+    async def awaits_newer_program(self, batch: Batch) -> bool:
+        """Return whether a reader should wait before a batch whose schema it cannot read, instead of giving it up.
+
+        It should while the producers have a higher version, and the writer of the batch is still one of them. Raises as `state`.
+        """
+        route = batch.route
+        state = await self.state(route)
+        return (
+            state is not None
+            and state.is_newer_than(route.schema.version)
+            and self.proofs.owns(route.addr, batch.sender)
+        )
 
     async def routes(self) -> list[ListedRoute]:
         """Return the durable routes that this node may read. Raises as `VoterClient.ask`."""

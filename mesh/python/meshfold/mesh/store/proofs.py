@@ -101,15 +101,16 @@ class Proofs:
         :raises FrameRejected: with reason `role` if that node was not entitled to store it
         :raises GrantDenied: if this node may not read the route
         """
-        if not self._owns(address, tag):
+        if not self.owns(address, tag):
             attestation = await self._attestation(address, tag, entry, unless_owner=True)
-            if attestation is None and not self._owns(address, tag):
+            if attestation is None and not self.owns(address, tag):
                 raise FrameRejected(
                     "role", f"{tag.hex()} did not own {address.short} when the entry was stored"
                 )
         return self._writers[tag]
 
-    def _owns(self, address: Address, tag: bytes) -> bool:
+    def owns(self, address: Address, tag: bytes) -> bool:
+        """Return whether a writer may still publish on a route, as far as this node knows."""
         if tag not in self._writers and (known := self._directory.lookup(tag)) is not None:
             self._writers[tag] = known
         return tag in self._writers and self._book.probe(tag, Action.OWN, address).allowed
@@ -122,7 +123,7 @@ class Proofs:
         if known is not None and digest in known.digests and tag in self._writers:
             return known
         while (proof := await self._try_search(address, tag, entry.seq)).result == "pending":
-            if unless_owner and self._owns(address, tag):
+            if unless_owner and self.owns(address, tag):
                 return None
             await asyncio.sleep(PENDING_S)
         if proof.result != "found":

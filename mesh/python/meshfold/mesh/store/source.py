@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any, Literal, Protocol
 
 from meshfold.core import Route
+from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.protocol.store import RouteState
 from meshfold.mesh.store.follower import Follower
 from meshfold.mesh.store.position import Position
@@ -26,6 +27,10 @@ class Source(Protocol):
 
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return what the voters know of a route."""
+        ...
+
+    async def awaits_newer_program(self, batch: Batch) -> bool:
+        """Return whether a reader should wait before a batch whose schema it cannot read."""
         ...
 
     async def acknowledge(

@@ -8,21 +8,26 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from msgspec import structs
+
 from meshfold.consensus import Candidate, Lease
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import first_of
-from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged
+from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged, TooLarge
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
-from meshfold.mesh.store import DurableLog, Position
+from meshfold.mesh.store import DurableLog
 from meshfold.mesh.work.journal import TaskJournal
 from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.records import JournalState, commits_between
 from meshfold.mesh.work.roster import Roster, TaskReport
+from meshfold.mesh.work.step_runner import StepRunner
 from meshfold.mesh.work.task import TaskSpec
 from meshfold.mesh.work.task_graph import TaskGraph, TaskHead
+from meshfold.mesh.work.task_inputs import TaskInputs
 from meshfold.mesh.work.term import Term
+from meshfold.mesh.work.turns import Turns
 from meshfold.security import Keyring
 
 __all__ = ("Candidacy", "may_pass")
@@ -31,7 +36,11 @@ _log = logging.getLogger("meshfold.mesh")
 
 #: Seconds without campaigning after an error, in which another node can win.
 RETRY_S: Final = 1.0
-#: The same after a term was ended by another one.
+#: The same if only another version of the program, or a command, can help.
+WAIT_S: Final = 5.0
+#: A problem ends when the task has run for so long after that pause.
+RECOVERED_S: Final = 3.0
+#: Seconds without campaigning after a term was ended by another one.
 DEPOSED_S: Final = 0.25
 #: Seconds to wait for a node that has the commits which the broker has lost.
 REPAIR_S: Final = 15.0
@@ -46,6 +55,7 @@ class Candidacy:
     """Runs a task whenever this node wins its election.
 
     :param started: called at the start of each term
+    :param is_alone: whether the work has no other task
     """
 
     def __init__(
@@ -60,7 +70,10 @@ class Candidacy:
         roster: Roster,
         outputs: Outputs,
         copy: LocalCopy,
+        turns: Turns,
         started: Callable[[], object],
+        *,
+        is_alone: bool,
     ) -> None:
         self._me = me
         self._keyring = keyring
@@ -77,6 +90,13 @@ class Candidacy:
         #: the last commit of this node, until another node has a later one
         self._memory = JournalState()
         self._behind_since: float | None = None
+        self._turns = turns
+        self._is_alone = is_alone
+        #: the number of the last commit of this process, and why the step after it could not be committed
+        self._last_term: tuple[int, str] = 0, ""
+        #: when its problem may end, by the clock of the event loop
+        self._problem_until = 0.0
+        self._is_outdated = False
 
     async def load(self) -> None:
         """Remember the last commit of an earlier run of this node. Raises as `LocalCopy.load`."""
@@ -86,13 +106,18 @@ class Candidacy:
         """Return what the other candidates should know."""
         term = self.term
         task = self.spec.name.task
+        if self._roster.holder(task) is not None and self._scope.loop.time() >= self._problem_until:
+            self._scope.clear(self.spec.name.election)
+            self._is_outdated &= term is None
         if term is not None:
-            return TaskReport(term.lease.token.number, self._memory.number, False, term.counters)
+            return TaskReport(
+                term.lease.token.number, self._memory.number, False, term.counters, self._is_outdated
+            )
         if self._memory.number < self._roster.highest[task]:
             self._memory = JournalState()
         if self._roster.holder(task) is not None:
             self._behind_since = None
-        return TaskReport(0, self._memory.number, self._behind_since is not None, {})
+        return TaskReport(0, self._memory.number, self._behind_since is not None, {}, self._is_outdated)
 
     async def run(self) -> None:
         """Campaign and lead until cancelled, or until an error that only a change of the program can end."""
@@ -105,14 +130,27 @@ class Candidacy:
                     _log.info("%s", error)
                     await asyncio.sleep(DEPOSED_S)
                 except MeshfoldError as error:
-                    if not may_pass(error):
-                        raise
-                    _log.warning("%s cannot run: %s", election, error)
+                    pause_s = self._pause_after(error)
+                    self._problem_until = self._scope.loop.time() + pause_s + RECOVERED_S
                     self._scope.report(election, f"{election} cannot run: {error}")
-                    await asyncio.sleep(RETRY_S)
-                    self._scope.clear(election)
+                    await asyncio.sleep(pause_s)
         finally:
             self._scope.clear(election)
+
+    def _pause_after(self, error: MeshfoldError) -> float:
+        """Return the seconds until the next attempt. Raise the error if the work is to fail on this node."""
+        if isinstance(error, TooLarge) and error.fields.get("because") == "outputs":
+            # The next term takes smaller steps, and gives up an event that is too much alone.
+            self._last_term = self._last_term[0], error.what
+            return DEPOSED_S
+        if may_pass(error):
+            return RETRY_S
+        if error.fields.get("waits"):
+            self._is_outdated = True
+            return WAIT_S
+        if isinstance(error, TooLarge) and not self._is_alone:
+            return WAIT_S
+        raise error
 
     async def _lead(self, lease: Lease) -> None:
         try:
@@ -136,24 +174,28 @@ class Candidacy:
             graph = TaskGraph(spec, head, journal.state.parts, self._me.clock.physical, self._counters_of)
             again = graph.task.store_lost() if head.generation != generation else []
             head.generation = generation
-            position = Position.decode(head.position) if head.position else Position()
-            async with graph.graph, log.follow(spec.inputs, position) as inputs:
+            async with graph.graph, log.follow(spec.inputs, head.position_in(spec.inputs)) as follower:
                 self._memory = journal.state
+                inputs = TaskInputs(spec, log, follower, graph, self._me.clock, self._records.refusals.reject)
+                runner = StepRunner(self._scope, self._turns, graph, inputs, self._judge_trial(head, journal))
                 self.term = Term(
-                    self._me,
-                    self._keyring,
-                    self._records.refusals,
-                    log,
-                    spec,
-                    lease,
-                    journal,
-                    graph,
-                    inputs,
-                    self._outputs,
+                    self._me, self._keyring, log, lease, journal, graph, inputs, runner, self._outputs
                 )
                 self._started()
-                with self._records.recorder.including(graph.graph):
-                    await self.term.run(again)
+                try:
+                    with self._records.recorder.including(graph.graph):
+                        await self.term.run(again)
+                finally:
+                    self._last_term = journal.state.number, ""
+
+    def _judge_trial(self, head: TaskHead, journal: TaskJournal) -> str:
+        """Return why the last trial has failed, if it was ours. It does not count if only the lease or the broker was lost."""
+        number, error = self._last_term
+        if head.trial is None or number != journal.state.number:
+            return ""
+        if not error:
+            head.trial = structs.replace(head.trial, tries=max(0, head.trial.tries - 1))
+        return error
 
     async def _restore(self, journal: TaskJournal) -> TaskHead:
         """Claim the journal, and leave the newest state in it.

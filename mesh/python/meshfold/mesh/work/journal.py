@@ -26,6 +26,8 @@ ATTEMPTS_MAX: Final = 4
 #: A snapshot follows after so many commits, or so many bytes if the state is smaller. This bounds the time of a takeover.
 CHANGES_MAX: Final = 128
 CHANGES_BYTES: Final = 1024 * 1024
+#: A state that takes more of `state_bytes` is to blame for a commit that is too large. Otherwise the outputs are.
+STATE_PART: Final = 0.9
 
 
 def journal_bytes(spec: TaskSpec) -> int:
@@ -86,7 +88,7 @@ class TaskJournal:
         :raises TooLarge: if they exceed `state_bytes`
         """
         size = sum(len(name) + len(data) for name, data in parts.items())
-        self._check_size(size + sum(len(output.meta) + len(output.payload) for output in outputs))
+        self._check_size(size, sum(len(output.meta) + len(output.payload) for output in outputs))
         token = self._lease.token.number
         first = next_number(self.state.number, token)
         for number in range(first, first + ATTEMPTS_MAX):
@@ -104,14 +106,17 @@ class TaskJournal:
                 return
         raise self._not_kept()
 
-    def _check_size(self, size: int) -> None:
-        if size > self._spec.state_bytes:
+    def _check_size(self, state_bytes: int, output_bytes: int) -> None:
+        size = state_bytes + output_bytes
+        limit = self._spec.state_bytes
+        if size > limit:
             raise TooLarge(
-                f"the state and outputs of {self._spec.name.election} have {size} bytes, above {self._spec.state_bytes}",
+                f"the state and outputs of {self._spec.name.election} have {size} bytes, above {limit}",
                 fix="raise state_bytes; the work then continues from its last commit",
                 item=self._spec.name.work,
                 size_bytes=size,
-                limit_bytes=self._spec.state_bytes,
+                limit_bytes=limit,
+                because="outputs" if state_bytes < limit * STATE_PART else "state",
             )
 
     def _not_kept(self) -> StoreDamaged:

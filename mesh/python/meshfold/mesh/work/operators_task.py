@@ -7,14 +7,23 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from meshfold._native import known_routes, pack_event, published, push_events, restore
+from meshfold._native import (
+    known_routes,
+    pack_event,
+    published,
+    push_events,
+    restore,
+    take_failed,
+    watch_failed,
+)
 from meshfold.core import Event, Graph, ManualClock, Route
 from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold.core.model.async_functions import is_async
-from meshfold.core.operators.graph_state import capture_state, restore_state
 from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.work.dead_letters import dead_bytes_within
 from meshfold.mesh.work.packed import convert_event, described, split_described
-from meshfold.mesh.work.task import Task, TaskContext, TaskSpec
+from meshfold.mesh.work.program import SavedOperators
+from meshfold.mesh.work.task import Clearing, Task, TaskContext, TaskSpec
 
 __all__ = ("Build", "OperatorWiring", "OperatorsTask", "singleton_spec")
 
@@ -22,7 +31,8 @@ _log = logging.getLogger("meshfold.mesh")
 
 #: Installs operators in a graph.
 Build = Callable[[Graph], object]
-_OPERATOR: Final = "operator "
+#: The latest event of a route is saved only up to this size. Operators save the values that they need themselves.
+LATEST_BYTES_MAX: Final = 256 * 1024
 _LATEST: Final = "latest "
 
 
@@ -34,11 +44,15 @@ class OperatorWiring:
     inputs: tuple[Route[Any], ...]
     outputs: tuple[Route[Any], ...]
     routes: tuple[Route[Any], ...]
+    #: whether a saved state that does not fit is dropped. Otherwise the work fails
+    afresh: bool = False
     #: returns further counters
     measure: Callable[[Graph], Mapping[str, int]] | None = None
 
     @classmethod
-    def of(cls, name: str, build: Build, outputs: Iterable[Route[Any]] | None) -> OperatorWiring:
+    def of(
+        cls, name: str, build: Build, outputs: Iterable[Route[Any]] | None, *, afresh: bool = False
+    ) -> OperatorWiring:
         """Call the function on an empty graph, to see what it installs.
 
         :raises WiringError: if it reads no route, or installs something whose state cannot be saved
@@ -57,7 +71,7 @@ class OperatorWiring:
                     fix="install operators on the graph that the function gets",
                     item=name,
                 )
-            return cls(build, inputs, written, tuple(known_routes(graph)))
+            return cls(build, inputs, written, tuple(known_routes(graph)), afresh)
 
 
 def _is_public(route: Route[Any]) -> bool:
@@ -85,6 +99,7 @@ def singleton_spec(name: str, wiring: OperatorWiring, state_bytes: int) -> TaskS
         wiring.routes,
         "a singleton",
         state_bytes,
+        dead_bytes_within(state_bytes),
     )
 
 
@@ -92,23 +107,19 @@ class OperatorsTask(Task):
     """Its state is that of each operator, by name, and the latest event of each route."""
 
     def __init__(self, context: TaskContext, wiring: OperatorWiring) -> None:
+        super().__init__(context)
+        self._is_cleared = False
         self._graph = context.graph
         self._counters = context.counters
         self._wiring = wiring
         self._routes = dict.fromkeys((*wiring.routes, *wiring.outputs))
         self._failures = 0
         wiring.build(self._graph)
-        self._restore(context.saved)
-
-    def _restore(self, saved: Mapping[str, bytes]) -> None:
-        graph = self._graph
-        state = {
-            name.removeprefix(_OPERATOR): data for name, data in saved.items() if name.startswith(_OPERATOR)
-        }
-        for name in restore_state(graph, state):
-            _log.warning("%s no longer has the operator %s, so its state is dropped", graph.name, name)
+        self._operators = SavedOperators(self._graph, context.saved, afresh=wiring.afresh)
+        if self._operators.dropped:
+            self._counters["states_dropped"] += self._operators.dropped
         for route in self._routes:
-            if (event := saved.get(_LATEST + route.address)) is not None:
+            if (event := context.saved.get(_LATEST + route.address)) is not None:
                 self._restore_latest(route, *split_described(event))
 
     def _restore_latest(self, route: Route[Any], description: bytes, event: bytes) -> None:
@@ -122,10 +133,21 @@ class OperatorsTask(Task):
             restore(self._graph, route, [converted], 0)
 
     def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
-        """Deliver events to the operators."""
+        """Deliver events of one producer to the operators. One that makes an operator fail becomes a dead letter."""
+        graph = self._graph
+        source = route.addr.tag, events[0].producer, events[0].incarnation
         self._counters["read"] += len(events)
-        if refused := push_events(self._graph, route, events):
+        watch_failed(graph, *source)
+        if refused := push_events(graph, route, events):
             self._counters["refused"] += refused
+        if failed := take_failed(graph, *source):
+            for event in events:
+                if event.seq in failed:
+                    self.bury(event, route.schema.description, failed[event.seq])
+
+    def clear(self, clearing: Clearing) -> None:
+        """Save no operator any more."""
+        self._is_cleared = True
 
     def save(self) -> dict[str, bytes]:
         """Return the state.
@@ -133,10 +155,11 @@ class OperatorsTask(Task):
         :raises WiringError: if an operator's state cannot be saved, or events were published that would reach nobody
         """
         graph = self._graph
-        parts = {_OPERATOR + name: data for name, data in capture_state(graph).items()}
+        parts = self._operators.save()
         for route in known_routes(graph):
             if route in self._routes and (event := graph.latest(route)) is not None:
-                parts[_LATEST + route.address] = described(route, pack_event(event))
+                if event.payload_size <= LATEST_BYTES_MAX:
+                    parts[_LATEST + route.address] = described(route, pack_event(event))
             elif route not in self._routes and published(graph, route):
                 raise WiringError(
                     f"{graph.name} published on {route.text}, which is not one of its outputs",
@@ -144,7 +167,7 @@ class OperatorsTask(Task):
                     item=route.text,
                 )
         self._count()
-        return parts
+        return {} if self._is_cleared else parts
 
     def _count(self) -> None:
         count, last = self._graph.failures()

@@ -5,13 +5,14 @@ from __future__ import annotations
 import struct
 from typing import Any, Final
 
-from meshfold._native import unpack_events
+from meshfold._native import with_payload
 from meshfold.core import Event, Route
-from meshfold.core.errors import DecodeError
+from meshfold.core.errors import DecodeError, SchemaMismatch
 from meshfold.core.schema import rewrite_payloads
 from meshfold.core.schema.contract import Convert
+from meshfold.mesh.work.task import Piece
 
-__all__ = ("convert_event", "described", "split_described", "unpack_described")
+__all__ = ("convert_event", "converted_pieces", "described", "split_described")
 
 _LENGTH: Final = struct.Struct(">I")
 #: A packed event begins with its route, producer and incarnation, and the length of its metadata.
@@ -41,25 +42,28 @@ def convert_event(packed: bytes, convert: Convert) -> bytes:
     return packed[:payload_at] + rewrite_payloads(packed[payload_at:], convert)
 
 
-def unpack_described(route: Route[Any], data: bytes) -> tuple[list[Event[Any]], int]:
-    """Return the described result of `pack_events` in the route's schema, and how many values could not be converted.
+def converted_pieces(
+    events: list[Event[Any]], description: bytes, convert: Convert | None = None
+) -> list[Piece]:
+    """Return events in the schema of their route. Those that cannot be converted stay as they are, in pieces of their own.
 
-    :raises SchemaMismatch: if the route does not read their schema
+    :param description: of the schema that their values have
+    :param convert: converts from that schema, if the caller has found it already
     """
-    description, packed = split_described(data)
+    route = events[0].route
     if description == route.schema.description:
-        return unpack_events(route, packed), 0
-    convert = route.schema.converter(description)
-    converted = bytearray()
-    refused = 0
-    start = 0
-    while start < len(packed):
-        body = start + _LENGTH.size
-        start = body + int.from_bytes(packed[start:body])
+        return [Piece(events)]
+    try:
+        convert = convert or route.schema.converter(description)
+    except SchemaMismatch as error:
+        return [Piece(events, error.what, description)]
+    pieces = [Piece([])]
+    for event in events:
         try:
-            event = convert_event(packed[body:start], convert)
-        except DecodeError:
-            refused += 1
-        else:
-            converted += _LENGTH.pack(len(event)) + event
-    return unpack_events(route, bytes(converted)), refused
+            payload = event.payload
+            pieces[-1].events.append(
+                event if payload is None else with_payload(event, route, convert(payload))
+            )
+        except DecodeError as error:
+            pieces += [Piece([event], error.what, description), Piece([])]
+    return [piece for piece in pieces if piece.events]

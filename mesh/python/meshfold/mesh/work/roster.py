@@ -34,6 +34,8 @@ class TaskReport(msgspec.Struct, array_like=True, frozen=True):
     behind: bool
     #: as of that commit
     counters: dict[str, int]
+    #: whether it waits before an event that only another version of the program can use
+    outdated: bool = False
 
 
 class Roster:
@@ -89,8 +91,10 @@ class Roster:
         """Whether this node should campaign for a task. All do for an only task, so that it never moves without need."""
         if len(self._tasks) == 1 or self._placed.get(name.election) == self._node:
             return True
-        # A journal that has lost commits is repaired by the node that has them in memory.
         reports = {node: report[name.task] for node, report in self._reports.items()}
+        if (placed := reports.get(self._placed.get(name.election, ""))) is not None and placed.outdated:
+            return True
+        # A journal that has lost commits is repaired by the node that has them in memory.
         behind = any(reported.behind for reported in reports.values())
         return behind and max(reports, key=lambda node: (reports[node].commit, node)) == self._node
 

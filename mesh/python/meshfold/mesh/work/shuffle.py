@@ -1,7 +1,8 @@
 """Partitioned work: the shuffle reads the inputs, and sends each event to the inbox of the partition that has its key.
 
-An event of an inbox is `bytes sent to this inbox so far u64 | tag of the input route 8 | length 4 | description of its schema |
-packed events`. The packed events keep their ids, and each partition gets the events of all inputs in the order of the store.
+An event of an inbox is `bytes sent to this inbox so far u64 | address of the input | line feed | described events` (see
+`packed.py`). They keep their ids, and each partition gets the events of all inputs in the order of the store. One of `_CLEARINGS` in
+place of the address tells the partition to start afresh.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import json
 import logging
 import struct
+import zlib
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -16,16 +18,27 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from meshfold._native import pack_events, partition_events, plain_scalar
-from meshfold.core import Event, Route
+from meshfold._native import pack_events, partition_events, plain_scalar, unpack_events, wall_ns
+from meshfold.core import Event, Route, Schema
 from meshfold.core.errors import WiringError
 from meshfold.core.model.async_functions import require_plain
 from meshfold.core.operators.expressions import Expr
 from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.work.dead_letters import dead_bytes_within
+from meshfold.mesh.work.key_samples import KeySamples
 from meshfold.mesh.work.operators_task import OperatorsTask, OperatorWiring
-from meshfold.mesh.work.packed import described, unpack_described
+from meshfold.mesh.work.packed import converted_pieces, described, split_described
 from meshfold.mesh.work.records import OutputBatch
-from meshfold.mesh.work.task import FRAME_BYTES, STATE_BYTES_MAX, Task, TaskContext, TaskSpec
+from meshfold.mesh.work.task import (
+    FRAME_BYTES,
+    STATE_BYTES_MAX,
+    Clearing,
+    Piece,
+    Task,
+    TaskContext,
+    TaskSpec,
+    waiting_for_program,
+)
 
 __all__ = ("Key", "partitioned_specs")
 
@@ -37,9 +50,14 @@ Key = Expr | Callable[[Any], str | int] | None
 PARTITIONS_MAX: Final = 64
 #: The shuffle waits while a partition is so many bytes behind. So an inbox never overflows.
 WINDOW_BYTES: Final = 2 * 1024 * 1024
+#: The same for a partition that does not run, so that one which has failed does not stop the others for a long time.
+STOPPED_WINDOW_BYTES: Final = 32 * 1024 * 1024
 #: It also waits for a commit when it has so many bytes for all partitions.
 COMMIT_BYTES: Final = 1024 * 1024
-_HEAD: Final = struct.Struct(">Q8s")
+#: Keys are compared by the partition that they would have among so many.
+KEY_NUMBERS: Final = 1021
+_OFFSET: Final = struct.Struct(">Q")
+_CLEARINGS: Final[dict[str, Clearing]] = {"clear state": "state", "clear all": "all"}
 
 
 def partitioned_specs(
@@ -61,19 +79,29 @@ def partitioned_specs(
     shape = f"work with {partitions} partitions"
     shuffle = TaskSpec(
         TaskName(name, "shuffle"),
-        partial(_Shuffle, keys=keys, partitions=names, unread=[deque[_Sent]() for _ in names]),
+        partial(_Shuffle, wiring=wiring, keys=keys, partitions=names, unread=[deque[_Sent]() for _ in names]),
         wiring.inputs,
         tuple(task.inbox for task in names),
         (),
         shape,
         # An input without a key is copied for each partition.
         min(STATE_BYTES_MAX, state_bytes + COMMIT_BYTES * partitions * (len(keys) < len(wiring.inputs))),
+        dead_bytes_within(state_bytes),
     )
     make = partial(_Partition, wiring=wiring)
     return [
         shuffle,
         *(
-            TaskSpec(task, make, (task.inbox,), wiring.outputs, wiring.routes, shape, state_bytes)
+            TaskSpec(
+                task,
+                make,
+                (task.inbox,),
+                wiring.outputs,
+                wiring.routes,
+                shape,
+                state_bytes,
+                dead_bytes_within(state_bytes),
+            )
             for task in names
         ),
     ]
@@ -92,11 +120,12 @@ class _Shuffle(Task):
     def __init__(
         self,
         context: TaskContext,
+        wiring: OperatorWiring,
         keys: Mapping[Route[Any], Key],
         partitions: Sequence[TaskName],
         unread: list[deque[_Sent]],
     ) -> None:
-        self._context = context
+        super().__init__(context)
         self._keys = keys
         self._inboxes = [partition.inbox for partition in partitions]
         self._uncommitted = 0
@@ -109,16 +138,53 @@ class _Shuffle(Task):
             self._sent, self._done = msgspec.msgpack.decode(
                 context.saved["offsets"], type=tuple[list[int], list[int]]
             )
+        context.counters["version"] = _version_of(wiring)
+        self._samples = KeySamples(wiring.inputs, self._key_number, context.saved)
+        #: whether the partitions have yet to be told that their state is by other keys
+        self._must_clear = self._keys_have_changed(afresh=wiring.afresh)
+
+    def _keys_have_changed(self, *, afresh: bool) -> bool:
+        work = self._context.graph.name
+        routes = ", ".join(route.text for route in self._samples.changed_inputs())
+        if routes and not afresh:
+            raise WiringError(
+                f"{work} cannot continue: `by` gives other keys for {routes} than those by which its state is spread",
+                fix="go back to the earlier version, or declare the work with afresh=True, so that all partitions begin empty",
+                item="by",
+            )
+        if routes:
+            _log.warning("%s starts afresh, because the keys of %s have changed", work, routes)
+            self._context.counters["states_dropped"] += 1
+        return bool(routes)
+
+    def _key_number(self, event: Event[Any]) -> int | None:
+        if event.route not in self._keys:
+            return KEY_NUMBERS
+        parts = self._partition(event.route, [event], KEY_NUMBERS)
+        return next((number for number, (count, _) in enumerate(parts) if count), None)
+
+    def advance(self) -> None:
+        if self._must_clear:
+            self._must_clear = False
+            self.clear("state")
+
+    def clear(self, clearing: Clearing) -> None:
+        for number in range(len(self._inboxes)):
+            self._send(number, f"clear {clearing}", b"")
 
     def has_room(self) -> bool:
+        has_room = self._uncommitted < COMMIT_BYTES
         for number, done in enumerate(self._done):
-            self._done[number] = max(done, self._context.counters_of(str(number)).get("offset", 0))
+            reported = self._context.counters_of(str(number))
+            self._done[number] = max(done, reported.get("offset", 0))
+            has_room &= self._sent[number] - self._done[number] < (
+                WINDOW_BYTES if reported else STOPPED_WINDOW_BYTES
+            )
             unread = self._unread[number]
             incarnation = self._context.graph.incarnation
             while unread and (unread[0].offset <= self._done[number] or unread[0].incarnation != incarnation):
                 unread.popleft()
-        behind = max(sent - done for sent, done in zip(self._sent, self._done, strict=True))
-        return behind < WINDOW_BYTES and self._uncommitted < COMMIT_BYTES
+        return has_room
 
     def committed(self, outputs: list[OutputBatch]) -> None:
         for inbox, unread, offset in zip(self._inboxes, self._unread, self._saved, strict=True):
@@ -138,21 +204,27 @@ class _Shuffle(Task):
 
     def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
         self._context.counters["read"] += len(events)
+        self._samples.note(route, events)
         for number, (count, packed) in enumerate(self._split(route, events)):
             if count:
-                body = described(route, packed)
-                self._sent[number] += len(body) + FRAME_BYTES
-                self._uncommitted += len(body)
-                head = _HEAD.pack(self._sent[number], route.tag)
-                self._context.graph.publish(self._inboxes[number], head + body)
+                self._send(number, route.address, described(route, packed))
+
+    def _send(self, number: int, address: str, body: bytes) -> None:
+        self._sent[number] += len(body) + FRAME_BYTES
+        self._uncommitted += len(body)
+        head = _OFFSET.pack(self._sent[number]) + f"{address}\n".encode()
+        self._context.graph.publish(self._inboxes[number], head + body)
+
+    def _partition(self, route: Route[Any], events: list[Event[Any]], count: int) -> list[tuple[int, bytes]]:
+        by = self._keys[route]
+        form = json.dumps(by.form) if isinstance(by, Expr) else None
+        keys = None if by is None or isinstance(by, Expr) else [_key_of(event, by) for event in events]
+        return partition_events(events, count, route.schema.kind, form, keys)
 
     def _split(self, route: Route[Any], events: list[Event[Any]]) -> list[tuple[int, bytes]]:
         if route not in self._keys:
             return [(len(events), pack_events(events))] * len(self._inboxes)
-        by = self._keys[route]
-        form = json.dumps(by.form) if isinstance(by, Expr) else None
-        keys = None if by is None or isinstance(by, Expr) else [_key_of(event, by) for event in events]
-        parts = partition_events(events, len(self._inboxes), route.schema.kind, form, keys)
+        parts = self._partition(route, events, len(self._inboxes))
         if missing := len(events) - sum(count for count, _ in parts):
             if not self._context.counters["no_key"]:
                 _log.warning("%s drops events of %s that have no key", self._context.graph.name, route.text)
@@ -162,7 +234,13 @@ class _Shuffle(Task):
     def save(self) -> dict[str, bytes]:
         self._uncommitted = 0
         self._saved = list(self._sent)
-        return {"offsets": msgspec.msgpack.encode((self._sent, self._done))}
+        offsets = msgspec.msgpack.encode((self._sent, self._done))
+        return {"offsets": offsets, **self._samples.save(wall_ns(self._context.graph))}
+
+
+def _version_of(wiring: OperatorWiring) -> int:
+    """Return a number that is the same for all versions with the same inputs and schemas."""
+    return zlib.crc32(b"".join(sorted(route.tag + route.schema.id for route in wiring.inputs)))
 
 
 def _key_of(event: Event[Any], by: Callable[[Any], object]) -> str | None:
@@ -181,17 +259,35 @@ def _key_of(event: Event[Any], by: Callable[[Any], object]) -> str | None:
 class _Partition(OperatorsTask):
     def __init__(self, context: TaskContext, wiring: OperatorWiring) -> None:
         super().__init__(context, wiring)
-        self._inputs = {route.tag: route for route in wiring.inputs}
+        self._inputs = {route.address: route for route in wiring.inputs}
+        self._version = _version_of(wiring)
+        #: what the shuffle had sent here with the batch in hand
+        self._offset = self._counters["offset"]
 
-    def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
+    def unpack(self, events: list[Event[Any]]) -> list[Piece]:
+        pieces: list[Piece] = []
         for event in events:
             data = event.value
-            self._counters["offset"], tag = _HEAD.unpack_from(data)
-            if (source := self._inputs.get(tag)) is None:
-                # The shuffle runs another version of the work, which has this input.
-                self._counters["refused"] += 1
-            else:
-                unpacked, refused = unpack_described(source, data[_HEAD.size :])
-                if refused:
-                    self._counters["refused"] += refused
-                super().take(source, unpacked)
+            address, _, body = data[_OFFSET.size :].partition(b"\n")
+            pieces += self._pieces(address.decode(), body)
+            (self._offset,) = _OFFSET.unpack_from(data)
+        return pieces
+
+    def finished_batch(self) -> None:
+        self._counters["offset"] = self._offset
+
+    def _pieces(self, address: str, body: bytes) -> list[Piece]:
+        if address in _CLEARINGS:
+            return [Piece([], clearing=_CLEARINGS[address])]
+        description, packed = split_described(body)
+        source = self._inputs.get(address)
+        if source is None:
+            events = unpack_events(Route.parse(address, schema=Schema.bytes()), packed)
+            pieces = [Piece(events, "it is from an input that this version does not have", description)]
+        else:
+            pieces = converted_pieces(unpack_events(source, packed), description)
+        if pieces[0].unusable and self._context.counters_of("shuffle").get("version") != self._version:
+            # Another version runs the shuffle, or did so last. If that one is rolled back, the events are given up.
+            route = pieces[0].events[0].route.text
+            raise waiting_for_program(route, f"it cannot use an event of {route}: {pieces[0].unusable}")
+        return pieces

@@ -6,14 +6,25 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from meshfold.core import Event, Graph, Route
-from meshfold.core.errors import WiringError
+from meshfold.core.errors import SchemaMismatch, WiringError
 from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.work.dead_letters import DeadLetters
 from meshfold.mesh.work.records import OutputBatch
 
-__all__ = ("FRAME_BYTES", "STATE_BYTES_MAX", "Task", "TaskContext", "TaskSpec", "incomplete_input")
+__all__ = (
+    "FRAME_BYTES",
+    "STATE_BYTES_MAX",
+    "Clearing",
+    "Piece",
+    "Task",
+    "TaskContext",
+    "TaskSpec",
+    "incomplete_input",
+    "waiting_for_program",
+)
 
 #: The shortest time between two commits of a graph, in seconds. Outputs of this time share a commit.
 COMMIT_S: Final = 0.02
@@ -22,9 +33,37 @@ FRAME_BYTES: Final = 1024
 #: A commit must fit the 64 MiB of a batch.
 STATE_BYTES_MAX: Final = 60 * 1024 * 1024
 
+#: What a task forgets when it starts afresh: the state of its operators, or its dead letters too.
+Clearing = Literal["state", "all"]
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """The next thing for a task to do: take some events, make dead letters of them, or start afresh."""
+
+    events: list[Event[Any]]
+    #: why the events cannot be used, if so, and the description of the schema that their values have then
+    unusable: str = ""
+    description: bytes = b""
+    clearing: Clearing | None = None
+
+    @property
+    def size(self) -> int:
+        """How far it moves the task on."""
+        return 1 if self.clearing else len(self.events)
+
 
 class Task(ABC):
-    """A state machine that reads events, and publishes its outputs in a graph. All methods run in the node's event loop."""
+    """A state machine that reads events, and publishes its outputs in a graph.
+
+    Its methods run in the node's event loop, one at a time. Only `take` may run in a thread, if it `calls_functions`.
+    """
+
+    #: whether `take` calls functions of the user, which may be slow or end the process
+    calls_functions = True
+
+    def __init__(self, context: TaskContext) -> None:
+        self._context = context
 
     @abstractmethod
     def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
@@ -33,6 +72,29 @@ class Task(ABC):
     @abstractmethod
     def save(self) -> dict[str, bytes]:
         """Return the state in named parts. Only parts that have changed are written."""
+
+    @abstractmethod
+    def clear(self, clearing: Clearing) -> None:
+        """Start afresh. The task is saved once more, and then made anew from that.
+
+        :raises WiringError: if this kind of task cannot
+        """
+
+    def unpack(self, events: list[Event[Any]]) -> list[Piece]:
+        """Return what is to be done for the events of a stored batch. It must not change the state.
+
+        :raises SchemaMismatch: from `waiting_for_program`
+        """
+        return [Piece(events)]
+
+    def finished_batch(self) -> None:
+        """Note that all pieces of the last `unpack` are done."""
+        return
+
+    def bury(self, event: Event[Any], description: bytes, reason: str) -> None:
+        """Make a dead letter of an event whose value has the described schema."""
+        if dropped := self._context.dead.add(event, description, "", reason):
+            self._context.counters["dead_dropped"] += dropped
 
     def has_room(self) -> bool:
         """Whether `take` may be called."""
@@ -44,7 +106,7 @@ class Task(ABC):
 
     def gauges(self) -> dict[str, int]:
         """Return figures of the present, for the metrics."""
-        return {}
+        return {"dead_letters": len(self._context.dead)}
 
     def committed(self, outputs: list[OutputBatch]) -> None:
         """Note that the last `save` was committed with these outputs."""
@@ -64,7 +126,9 @@ class TaskContext:
     saved: Mapping[str, bytes]
     #: saved with the state, and reported to the other candidates
     counters: Counter[str]
-    #: returns the last reported counters of another task of the work
+    #: saved with the state, too
+    dead: DeadLetters
+    #: returns the last reported counters of another task of the work; none while it does not run
     counters_of: Callable[[str], Mapping[str, int]]
 
 
@@ -80,8 +144,9 @@ class TaskSpec:
     routes: tuple[Route[Any], ...]
     #: the settings that cannot change once there is a state, in words
     shape: str
-    #: limit for the state and the outputs of one commit
+    #: limit for the state and the outputs of one commit, and for the dead letters among that
     state_bytes: int
+    dead_bytes: int
     commit_s: float = COMMIT_S
 
 
@@ -91,4 +156,11 @@ def incomplete_input(route: Route[Any]) -> WiringError:
         f"{route.text} has the contract `latest`, but work that fails over needs every event of its inputs",
         fix="use a route with `at_least_once`",
         item=route.text,
+    )
+
+
+def waiting_for_program(route: str, why: str) -> SchemaMismatch:
+    """Return the error for an event that another version of the program can probably use. The task waits in front of it."""
+    return SchemaMismatch(
+        why, fix="deploy the version that reads it, or roll its producer back", route=route, waits=True
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -15,9 +15,12 @@ from meshfold.core import Graph, Route, Schema
 from meshfold.core.errors import StoreDamaged, TooLarge, WiringError
 from meshfold.core.links.tap import Tap
 from meshfold.core.ports import Clock
-from meshfold.mesh.store import Origin
+from meshfold.mesh.protocol.store import Anchor
+from meshfold.mesh.store import Origin, Position
+from meshfold.mesh.work.dead_letters import DeadLetters
 from meshfold.mesh.work.records import OutputBatch
-from meshfold.mesh.work.task import TaskContext, TaskSpec
+from meshfold.mesh.work.steps import Trial
+from meshfold.mesh.work.task import Clearing, TaskContext, TaskSpec
 
 __all__ = ("TaskGraph", "TaskHead")
 
@@ -25,7 +28,9 @@ __all__ = ("TaskGraph", "TaskHead")
 OUTPUT_EVENTS_MAX: Final = 1 << 20
 BATCH_EVENTS_MAX: Final = 4096
 BATCH_BYTES_MAX: Final = 512 * 1024
+UNKNOWN_EVENT_BYTES: Final = 16 * 1024
 _HEAD: Final = "head"
+_STAND_INS: Final = ("work", "removed")
 
 
 class TaskHead(msgspec.Struct, array_like=True):
@@ -41,6 +46,14 @@ class TaskHead(msgspec.Struct, array_like=True):
     counters: dict[str, int] = {}
     #: of the store, at the start of the term
     generation: str = ""
+    #: the addresses of the inputs that the position is about
+    inputs: list[str] = []
+    #: how much is done of the batches that the position is still before; see `TaskInputs`
+    begun: dict[str, int] = {}
+    #: the step that follows this commit, if it is a trial
+    trial: Trial | None = None
+    #: the last command of an operator, and its result
+    command: tuple[str, int | None] = ("", None)
 
     @classmethod
     def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHead:
@@ -63,6 +76,15 @@ class TaskHead(msgspec.Struct, array_like=True):
                 item=spec.name.work,
             )
         return head
+
+    def position_in(self, inputs: Sequence[Route[Any]]) -> Position:
+        """Return where to read on. With a new input that is the first stored event; those that were read are left out."""
+        position = Position.decode(self.position) if self.position else Position()
+        addresses = [route.address for route in inputs]
+        if not set(addresses) <= set(self.inputs):
+            position.anchor = Anchor()
+        self.inputs = addresses
+        return position
 
 
 class _SteppedClock:
@@ -94,7 +116,7 @@ class TaskGraph:
         clock: Clock,
         counters_of: Callable[[str], Mapping[str, int]],
     ) -> None:
-        self._spec = spec
+        self.spec = spec
         self.head = head
         self._clock = _SteppedClock(clock, head.steady_ns)
         origin = self.origin = Origin.logical(spec.name.election.encode(), head.incarnation)
@@ -103,11 +125,16 @@ class TaskGraph:
         )
         self.graph = graph
         self.counters = Counter(head.counters)
+        self.dead = DeadLetters((*spec.inputs, *spec.routes), saved, spec.dead_bytes)
+        #: bytes for the outputs of one step. A commit is due when they are used, so it has at most twice as many
+        self.room_bytes = max(0, spec.state_bytes - sum(map(len, saved.values()))) // 4
+        #: the mean size of an event in the last commit that had some, by route
+        self._event_bytes = dict.fromkeys(spec.outputs, UNKNOWN_EVENT_BYTES)
         self._clock.step()
         routes = self._declare_routes()
         # What a task publishes while it is made counts only the first time.
         self._taps = {} if saved else self._attach_taps()
-        self.task = spec.make(TaskContext(graph, saved, self.counters, counters_of))
+        self.task = spec.make(TaskContext(graph, saved, self.counters, self.dead, counters_of))
         if saved:
             for route, number in routes:
                 restore(graph, route, [], number + 1)
@@ -115,10 +142,10 @@ class TaskGraph:
 
     def _declare_routes(self) -> list[tuple[Route[Any], int]]:
         """Declare the routes in their earlier order, because saved values refer to routes by index."""
-        spec = self._spec
+        spec = self.spec
         known = {route.address: route for route in (*spec.inputs, *spec.outputs, *spec.routes)}
         routes = [
-            (known.get(address) or Route.parse(f"work/removed/r{at}", schema=Schema.bytes()), number)
+            (known.get(address) or _stand_in(at), number)
             for at, (address, number) in enumerate(self.head.numbers.items())
         ]
         for route, _ in routes:
@@ -127,12 +154,28 @@ class TaskGraph:
 
     def _attach_taps(self) -> dict[Route[Any], Tap]:
         links = self.graph.links
-        return {route: links.tap(route, capacity=OUTPUT_EVENTS_MAX, own=True) for route in self._spec.outputs}
+        return {route: links.tap(route, capacity=OUTPUT_EVENTS_MAX, own=True) for route in self.spec.outputs}
 
     @property
     def has_outputs(self) -> bool:
         """Whether events wait for a commit."""
         return any(tap.pending for tap in self._taps.values())
+
+    @property
+    def output_bytes(self) -> int:
+        """About how many bytes they have."""
+        return sum(tap.pending * self._event_bytes[route] for route, tap in self._taps.items())
+
+    @property
+    def is_full(self) -> bool:
+        """Whether they should be committed before the next step."""
+        return self.output_bytes > self.room_bytes
+
+    def clear(self, clearing: Clearing) -> None:
+        """Have the task start afresh after the next commit. Raises as `Task.clear`."""
+        self.task.clear(clearing)
+        if clearing == "all":
+            self.dead.remove(lambda letter: True)
 
     def advance(self) -> float | None:
         """Move the clock to the present. Return the seconds until the next timer."""
@@ -152,15 +195,20 @@ class TaskGraph:
         head.steady_ns = self._clock.now()[1]
         head.position = position
         head.counters = dict(self.counters)
-        head.numbers = {route.address: published(self.graph, route) for route in known_routes(self.graph)}
-        return parts | {_HEAD: msgspec.msgpack.encode(head)}, outputs
+        # The numbers of routes that only another version has are kept for it.
+        routes = (route for route in known_routes(self.graph) if route.addr.tokens[2:4] != _STAND_INS)
+        head.numbers = head.numbers | {route.address: published(self.graph, route) for route in routes}
+        parts = {**parts, **self.dead.parts, _HEAD: msgspec.msgpack.encode(head)}
+        self.room_bytes = max(0, self.spec.state_bytes - sum(map(len, parts.values()))) // 4
+        return parts, outputs
 
     def _drain(self, route: Route[Any], tap: Tap, token: Token) -> list[OutputBatch]:
         if tap.counters().dropped:
             raise TooLarge(
-                f"{self._spec.name.work} published more than {OUTPUT_EVENTS_MAX} events on {route.text} at once",
+                f"{self.spec.name.work} published more than {OUTPUT_EVENTS_MAX} events on {route.text} at once",
                 fix="emit fewer events for each input",
                 item=route.text,
+                because="outputs",
             )
         outputs: list[OutputBatch] = []
         while (batch := tap.drain(BATCH_EVENTS_MAX, BATCH_BYTES_MAX)) is not None:
@@ -169,4 +217,12 @@ class TaskGraph:
                 OutputBatch(route.address, batch.first_seq, batch.count, meta, batch.payload, route.schema.id)
             )
             self.counters["published"] += batch.count
+        if outputs:
+            size = sum(len(output.meta) + len(output.payload) for output in outputs)
+            self._event_bytes[route] = size // sum(output.count for output in outputs)
         return outputs
+
+
+def _stand_in(index: int) -> Route[bytes]:
+    """Return a route that takes the index of one which this version does not have."""
+    return Route.parse(f"{'/'.join(_STAND_INS)}/r{index}", schema=Schema.bytes())

@@ -1,23 +1,48 @@
-"""`TaskInputs`: turns the stored batches that a task reads into events, and accounts for each of them."""
+"""`TaskInputs`: what a task has to do next. It turns stored batches into pieces, and accounts for each event.
+
+Invariant: the saved position is before the batch in hand, and `TaskHead.begun` says how much of that is done. So a commit can
+happen after any event.
+"""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable
-from typing import Any
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
-from meshfold.core import Event
-from meshfold.core.errors import DecodeError
+from msgspec import structs
+
+from meshfold.core import Event, Route
+from meshfold.core.errors import DecodeError, SchemaMismatch
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.live.intake import Intake
 from meshfold.mesh.protocol.route_rows import FlowRow
-from meshfold.mesh.store import Follower
+from meshfold.mesh.protocol.store import Anchor, RouteState
+from meshfold.mesh.store import DurableLog, Follower, Position
 from meshfold.mesh.store.accounts import Accounts
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
-from meshfold.mesh.work.task import TaskSpec, incomplete_input
+from meshfold.mesh.work.packed import converted_pieces
+from meshfold.mesh.work.task import FRAME_BYTES, Piece, TaskSpec, incomplete_input, waiting_for_program
+from meshfold.mesh.work.task_graph import TaskGraph
 
 __all__ = ("TaskInputs",)
+
+#: Batches of which a part is done. There is more than one only if a broker that was refilled has changed their order.
+BEGUN_MAX: Final = 8
+
+
+@dataclass(slots=True)
+class _InHand:
+    batch: Batch
+    #: of the position before it was read
+    anchor: Anchor
+    pieces: deque[Piece]
+
+    @property
+    def name(self) -> str:
+        return f"{self.batch.source.hex()} {self.batch.first_seq + self.batch.seen}"
 
 
 class TaskInputs:
@@ -27,47 +52,159 @@ class TaskInputs:
     """
 
     def __init__(
-        self, spec: TaskSpec, follower: Follower, clock: HybridClock, reject: Callable[[str, str], object]
+        self,
+        spec: TaskSpec,
+        log: DurableLog,
+        follower: Follower,
+        graph: TaskGraph,
+        clock: HybridClock,
+        reject: Callable[[str, str], object],
     ) -> None:
         self.follower = follower
-        self._task = spec.name.text
+        #: the entry of the last batch that is done, and the bytes of all batches that are
+        self.done_seq = 0
+        self.done_bytes = 0
+        self._spec = spec
+        self._log = log
+        self._graph = graph
         self._clock = clock
         self._reject = reject
         self._intakes = {route: Intake(route, reject) for route in spec.inputs}
         self._accounts = {route: Accounts(route.text, clock.mono_ns()) for route in spec.inputs}
+        self._in_hand: _InHand | None = None
+        #: the name of the dead letter that the last piece is from
+        self._letter: str | None = None
         #: events without a key that are counted already
         self._unreadable = 0
 
-    def events(self, batch: Batch, counters: Counter[str]) -> list[Event[Any]]:
-        """Return the new events of a batch, and count what is missing or refused.
+    @property
+    def caught_up(self) -> bool:
+        """Whether all is done that the broker is known to have."""
+        return self._in_hand is None and self.follower.caught_up and not self.follower.entries.has_more
 
-        :param counters: those of the task
-        :raises MeshfoldError: if the batch is a snapshot, or has a schema that its route does not accept
+    def position(self) -> Position:
+        """Return where a successor has to read on."""
+        position = self.follower.position
+        if position.missed:
+            self._graph.counters["missed"] = position.missed
+        if self._in_hand is None:
+            return position
+        batch = self._in_hand.batch
+        return position.before(
+            self._in_hand.anchor, batch.source, batch.first_seq + batch.seen, batch.last_seq
+        )
+
+    async def stored(self) -> dict[Route[Any], RouteState]:
+        """Return what the voters know of the inputs that have stored events. Raises as `DurableLog.state`."""
+        return {route: state for route in self._spec.inputs if (state := await self._log.state(route))}
+
+    def behind(self, stored: Mapping[Route[Any], RouteState]) -> int | None:
+        """Return how many of the stored events are not done. None if that is not known."""
+        position = self.position()
+        counts = [position.behind(route, state) for route, state in stored.items()]
+        if None in counts:
+            return 0 if self.caught_up else None
+        # An event of an inbox has several of those that `begun` counts.
+        begun = 0 if self._spec.name.inbox in stored else sum(self._graph.head.begun.values())
+        return max(0, sum(count or 0 for count in counts) - begun)
+
+    async def next(self) -> Piece | None:
+        """Return what is to be done, until `done` says that it is. None if nothing has come for a while. Raises as `Follower.poll`.
+
+        :raises SchemaMismatch: from `waiting_for_program`
+        :raises WiringError: if an input has snapshots
         """
+        self._letter = None
+        if (redriven := self._graph.dead.next_redriven()) is not None:
+            self._letter, letter = redriven
+            return converted_pieces([letter.event], letter.description)[0]
+        if self._in_hand is None:
+            anchor = self.follower.position.anchor
+            batch = await self.follower.poll()
+            if batch is None:
+                return None
+            in_hand = self._in_hand = _InHand(batch, anchor, deque())
+            in_hand.pieces.extend(piece for piece in await self._pieces(batch) if piece.size)
+            self._pass(in_hand, self._graph.head.begun.get(in_hand.name, 0))
+        return None if self._in_hand is None else self._in_hand.pieces[0]
+
+    def done(self, count: int) -> None:
+        """Note that so much of the last piece is done."""
+        if self._letter is not None:
+            self._graph.dead.taken(self._letter)
+        elif (in_hand := self._in_hand) is not None:
+            begun = self._graph.head.begun
+            begun[in_hand.name] = begun.get(in_hand.name, 0) + count
+            if len(begun) > BEGUN_MAX:
+                del begun[next(iter(begun))]
+            self._pass(in_hand, count)
+
+    def _pass(self, in_hand: _InHand, count: int) -> None:
+        pieces = in_hand.pieces
+        while pieces and count >= pieces[0].size:
+            count -= pieces.popleft().size
+        if pieces:
+            pieces[0] = replace(pieces[0], events=pieces[0].events[count:])
+            return
+        batch = in_hand.batch
+        self._in_hand = None
+        self._graph.head.begun.pop(in_hand.name, None)
+        self._graph.task.finished_batch()
+        self.done_seq = batch.seq
+        self.done_bytes += len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
+
+    async def _pieces(self, batch: Batch) -> list[Piece]:
         route = batch.route
         if batch.schema_id == SNAPSHOT_SCHEMA:
             raise incomplete_input(route)
-        account = self._accounts[route].of(batch)
+        try:
+            pieces = await self._converted(batch)
+        except DecodeError:
+            self._reject("batch", route.text)
+            self._graph.counters["refused"] += batch.count
+            self._account(batch, None)
+            return []
+        unpacked = [
+            part
+            for piece in pieces
+            for part in ([piece] if piece.unusable else self._graph.task.unpack(piece.events))
+        ]
+        self._account(batch, sum(piece.size for piece in pieces if piece.unusable))
+        return unpacked
+
+    async def _converted(self, batch: Batch) -> list[Piece]:
+        """Return the new events of a batch in the schema of their route, and those that cannot be converted as they are."""
+        route = batch.route
+        intake = self._intakes[route]
+        events: list[Event[Any]] = intake.events(structs.replace(batch, schema_id=route.schema.id))
+        if batch.schema_id == route.schema.id:
+            return [Piece(events)]
+        try:
+            convert = intake.converters.find(batch.schema_id, batch.description)
+        except SchemaMismatch as error:
+            if await self._log.awaits_newer_program(batch):
+                raise waiting_for_program(route.text, error.what) from None
+            return [Piece(events, error.what, batch.description)]
+        return converted_pieces(events, batch.description, convert)
+
+    def _account(self, batch: Batch, unusable: int | None) -> None:
+        """Count a batch, and what is missing before it. `unusable` is None if it is no batch at all."""
+        accounts = self._accounts[batch.route]
+        account = accounts.of(batch)
         new = batch.count - batch.seen
         account.drop(batch.loss_reason, batch.missed)
         account.drop("epoch_unknown", self.follower.numbering.unreadable - self._unreadable)
         self._unreadable = self.follower.numbering.unreadable
-        if self.follower.position.missed:
-            counters["missed"] = self.follower.position.missed
         if batch.late:
-            counters["recovered"] += new
+            self._graph.counters["recovered"] += new
             account.drop("link_loss", -new)
-        try:
-            events = self._intakes[route].events(batch)
-        except DecodeError:
-            self._reject("batch", route.text)
-            counters["refused"] += batch.count
+        if unusable is None:
             account.drop("link_loss", new)
-            return []
-        account.offered += new
-        account.delivered += len(events)
-        self._accounts[route].rate.note(self._clock.mono_ns(), len(events), None)
-        return events
+            return
+        account.drop("dead_letter", unusable)
+        account.offered += new - unusable
+        account.delivered += new - unusable
+        accounts.rate.note(self._clock.mono_ns(), new - unusable, None)
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """See `Accounts.ended`."""
@@ -78,10 +215,9 @@ class TaskInputs:
         """The accounting of each input."""
         now_ns = self._clock.mono_ns()
         lag = self.follower.lag()
+        unseen = self.follower.missing.unseen
         return [
             row
             for route, accounts in self._accounts.items()
-            for row in accounts.rows(
-                reader, now_ns, lag, self._task, self.follower.missing.unseen[route.address]
-            )
+            for row in accounts.rows(reader, now_ns, lag, self._spec.name.text, unseen[route.address])
         ]

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import AsyncGenerator
 from typing import Final
 
 from meshfold.consensus import Lease
 from meshfold.core import Graph
 from meshfold.core.concurrency.tasks import first_of
-from meshfold.core.errors import NotLeader, StoreDamaged, StoreUnavailable
-from meshfold.mesh.member.refusals import Refusals
+from meshfold.core.errors import NotLeader, SchemaMismatch, StoreDamaged, StoreUnavailable
 from meshfold.mesh.member.this_node import ThisNode
-from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.rpc.voter_client import TRANSIENT
-from meshfold.mesh.store import DurableLog, Follower
+from meshfold.mesh.store import DurableLog, Position
 from meshfold.mesh.store.entry import EntryHeader
 from meshfold.mesh.work.journal import TaskJournal
 from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.records import OutputBatch
-from meshfold.mesh.work.task import FRAME_BYTES, Task, TaskSpec
+from meshfold.mesh.work.step_runner import StepRunner
+from meshfold.mesh.work.task import Task, TaskSpec
 from meshfold.mesh.work.task_graph import TaskGraph
 from meshfold.mesh.work.task_inputs import TaskInputs
 from meshfold.mesh.work.trimmer import Trimmer
@@ -31,8 +31,6 @@ __all__ = ("Term",)
 QUIET_COMMIT_S: Final = 1.0
 #: Bytes of inputs after which reading waits for a commit.
 READ_BYTES: Final = 256 * 1024
-#: Seconds of reading after which other tasks get a turn, such as the one that renews the lease.
-TURN_S: Final = 0.005
 #: Seconds between two checks of the store and the keys.
 CHECK_S: Final = 5.0
 
@@ -47,25 +45,24 @@ class Term:
         self,
         me: ThisNode,
         keyring: Keyring,
-        refusals: Refusals,
         log: DurableLog,
-        spec: TaskSpec,
         lease: Lease,
         journal: TaskJournal,
         graph: TaskGraph,
-        inputs: Follower,
+        inputs: TaskInputs,
+        runner: StepRunner,
         outputs: Outputs,
     ) -> None:
         self._me = me
         self._keyring = keyring
-        self._loop = asyncio.get_running_loop()
         self._log = log
-        self.spec = spec
         self._journal = journal
-        self._graph = graph
-        self._inputs = TaskInputs(spec, inputs, me.clock, refusals.reject)
+        #: the task in its graph, as of now. Change it only within `changing`, or right after `step`
+        self.state = graph
+        self.inputs = inputs
+        self._runner = runner
         self._outputs = outputs
-        self._trimmer = Trimmer(log, spec, journal, graph.head.generation)
+        self._trimmer = Trimmer(log, graph.spec, journal, graph.head.generation)
         self.lease = lease
         #: as of the last commit
         self.counters = dict(graph.counters)
@@ -75,28 +72,28 @@ class Term:
         self._ended = False
         #: when the next commit is due, by the clock of the event loop; None if nothing has changed
         self._commit_at: float | None = 0.0
-        #: the bytes that were read since the last commit, and the last entry
-        self._read_bytes = 0
-        self._read_seq = 0
+        #: the bytes of inputs that the last commit has
+        self._committed_bytes = 0
+        #: where the next term begins, if that is to be elsewhere
+        self._moved_to: Position | None = None
+
+    @property
+    def spec(self) -> TaskSpec:
+        """The declaration of the task."""
+        return self.state.spec
 
     @property
     def graph(self) -> Graph:
         """The graph of the task."""
-        return self._graph.graph
+        return self.state.graph
 
     @property
     def task(self) -> Task:
         """The task, with its state."""
-        return self._graph.task
-
-    @property
-    def caught_up(self) -> bool:
-        """Whether the task has read all that the broker is known to have."""
-        follower = self._inputs.follower
-        return follower.caught_up and not follower.entries.has_more
+        return self.state.task
 
     async def run(self, again: list[OutputBatch]) -> None:
-        """Run until the broker has lost data, so that the journal has to be claimed again.
+        """Run until the journal has to be claimed again: the broker has lost data, or the task has to be made anew.
 
         :param again: outputs of earlier commits that the broker may have lost
         :raises Fenced, NotLeader: if another node has taken over, or the lease has ended
@@ -117,15 +114,31 @@ class Term:
         """
         if self._ended:
             raise self._over()
-        self._graph.advance()
+        self.state.advance()
+
+    @contextlib.asynccontextmanager
+    async def changing(self) -> AsyncGenerator[None]:
+        """Let a block change the task between two steps, and commit that. Raises as `commit`."""
+        async with self._runner.between_steps:
+            self.step()
+            yield
+        await self.commit()
+
+    def move_to(self, position: Position) -> None:
+        """Have the task read on from another position. Call it within `changing`."""
+        self._moved_to = position
+        self.state.head.begun = {}
+        self.state.head.trial = None
+        self._runner.stop()
 
     async def commit(self) -> None:
         """Return when all changes so far are committed.
 
         :raises NotLeader: if the term has ended; they may be committed or not
         """
-        self.step()
-        self._waiting.append(done := self._loop.create_future())
+        if self._ended:
+            raise self._over()
+        self._waiting.append(done := asyncio.get_running_loop().create_future())
         self._commit_in(0.0)
         await done
 
@@ -133,52 +146,61 @@ class Term:
         """Continue to read if the task has room again."""
         self._room.set()
 
-    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
-        """See `Accounts.ended`."""
-        self._inputs.producer_ended(tag, incarnation, clean=clean)
-
-    def flow(self) -> list[FlowRow]:
-        """The accounting of the inputs in this term."""
-        return self._inputs.flow(self._me.name)
-
     def _over(self) -> NotLeader:
         election = self.spec.name.election
         return NotLeader(f"{self._me.name} no longer runs {election}", group=election, leader=None)
 
     def _commit_in(self, seconds: float) -> None:
-        at = self._loop.time() + seconds
+        at = asyncio.get_running_loop().time() + seconds
         self._commit_at = at if self._commit_at is None else min(at, self._commit_at)
         self._wake.set()
 
+    def _is_full(self) -> bool:
+        """Whether the next commit has as much as it should."""
+        return self.inputs.done_bytes - self._committed_bytes >= READ_BYTES or self.state.is_full
+
     async def _read_all(self) -> None:
-        loop = self._loop
-        turn_ends = 0.0
         while True:
-            while self._read_bytes >= READ_BYTES or not self.task.has_room():
+            while self._runner.has_stopped or self._is_full() or not self.task.has_room():
                 self._room.clear()
                 await self._room.wait()
-            batch = await self._inputs.follower.next()
-            self._graph.advance()
-            self.task.take(batch.route, self._inputs.events(batch, self._graph.counters))
-            self._read_seq = batch.seq
-            self._read_bytes += len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
-            self._commit_in(0.0 if self._read_bytes >= READ_BYTES else QUIET_COMMIT_S)
-            if loop.time() >= turn_ends and self._inputs.follower.entries.has_more:
-                await asyncio.sleep(0)
-                turn_ends = loop.time() + TURN_S
+            done_bytes = self.inputs.done_bytes
+            try:
+                piece = await self.inputs.next()
+            except SchemaMismatch:
+                # What was before it is done, whoever reads on.
+                await self.commit()
+                raise
+            was_on_trial = self.state.head.trial is not None
+            if piece is not None:
+                was_on_trial |= await self._runner.work_on(piece, self.commit)
+            elif self.inputs.caught_up:
+                self._runner.caught_up()
+            if (
+                self._runner.has_stopped
+                or self._is_full()
+                or (was_on_trial and self.state.head.trial is None)
+            ):
+                self._commit_in(0.0)
+            elif piece is not None or done_bytes != self.inputs.done_bytes:
+                self._commit_in(QUIET_COMMIT_S)
 
     async def _commit_all(self) -> None:
-        loop = self._loop
+        loop = asyncio.get_running_loop()
         while True:
-            timer_s = self._graph.advance()
+            async with self._runner.between_steps:
+                timer_s = self.state.advance()
             if timer_s is not None:
                 # A successor should know how long the timer has been waiting.
                 self._commit_in(CHECK_S)
             self._wake.clear()
             self.check_room()
             commit_s = None if self._commit_at is None else self._commit_at - loop.time()
-            if self._graph.has_outputs or (commit_s is not None and commit_s <= 0):
+            if self.state.has_outputs or (commit_s is not None and commit_s <= 0):
+                is_last = self._runner.has_stopped
                 await self._commit()
+                if is_last:
+                    return
                 continue
             waits = [max(0.001, wait_s) for wait_s in (timer_s, commit_s) if wait_s is not None]
             with contextlib.suppress(TimeoutError):
@@ -186,16 +208,18 @@ class Term:
                     await self._wake.wait()
 
     async def _commit(self) -> None:
-        began = self._loop.time()
+        loop = asyncio.get_running_loop()
+        began = loop.time()
         # Nothing is awaited here, so position, state and outputs are of the same moment.
-        parts, outputs = self._graph.capture(self._inputs.follower.position.encode(), self.lease.token)
-        counters = dict(self._graph.counters)
+        hurries = self._is_full() or self._runner.is_on_trial or self._runner.has_stopped
+        position = self.inputs.position() if self._moved_to is None else self._moved_to
+        parts, outputs = self.state.capture(position.encode(), self.lease.token)
+        counters = dict(self.state.counters)
         waiting = len(self._waiting)
-        read_seq = self._read_seq
-        catching_up = self._read_bytes >= READ_BYTES
-        read_bytes = self._read_bytes
+        read_seq = self.inputs.done_seq
+        read_bytes = self.inputs.done_bytes - self._committed_bytes
+        self._committed_bytes += read_bytes
         self._commit_at = None
-        self._read_bytes = 0
         self.check_room()
 
         await self._journal.commit(parts, outputs)
@@ -210,15 +234,15 @@ class Term:
             # Record that they are stored, so that no successor sends them again after they have expired.
             self._commit_in(QUIET_COMMIT_S)
         self._trimmer.committed(read_seq, read_bytes)
-        await asyncio.sleep(0 if catching_up else began + self.spec.commit_s - self._loop.time())
+        await asyncio.sleep(0 if hurries else began + self.spec.commit_s - loop.time())
 
     async def _publish(self, outputs: list[OutputBatch]) -> None:
         routes = {route.address: route for route in self.spec.outputs}
         for output in outputs:
             if output.address not in routes:
-                self._graph.counters["refused"] += output.count
+                self.state.counters["refused"] += output.count
                 continue
-            origin = self._graph.origin
+            origin = self.state.origin
             token = self.lease.token.number
             self.lease.check()
             if (writer := self._outputs.writers.get(output.address)) is not None:
@@ -244,5 +268,5 @@ class Term:
                 self._commit_in(0.0)
             await asyncio.sleep(CHECK_S)
             with contextlib.suppress(*TRANSIENT, StoreUnavailable):
-                if await self._log.generation(route) != self._graph.head.generation:
+                if await self._log.generation(route) != self.state.head.generation:
                     return

@@ -30,9 +30,10 @@ from meshfold.mesh.work.journal import journal_bytes
 from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.roster import Roster
-from meshfold.mesh.work.shuffle import WINDOW_BYTES
+from meshfold.mesh.work.shuffle import STOPPED_WINDOW_BYTES, WINDOW_BYTES
 from meshfold.mesh.work.task import TaskSpec, incomplete_input
 from meshfold.mesh.work.term import Term
+from meshfold.mesh.work.turns import Turns
 from meshfold.security import Keyring
 
 __all__ = ("TaskStatus", "Work")
@@ -52,7 +53,8 @@ class TaskStatus:
     :param token: the number of that node's fencing token
     :param counters: since the task was first declared. Events that it has `read` and `published`. Only if there are any:
         calls that `failed`; events that were `missed` in the store, `recovered` later, `refused` as invalid, or had `no_key`;
-        `lost_commits`
+        `lost_commits`; dead letters that were `redriven`, `discarded` or made room for newer ones (`dead_dropped`); events
+        that were `skipped`; `states_dropped` by `afresh`
     """
 
     name: str
@@ -77,6 +79,7 @@ class Work(Supervised):
         durable: DurableRoutes,
         voters: VoterClient,
         electorate: MeshElectorate,
+        turns: Turns,
         specs: Sequence[TaskSpec],
         lease_s: float,
         options: ShareOptions,
@@ -114,7 +117,9 @@ class Work(Supervised):
                 self._roster,
                 self._outboxes,
                 copy,
+                turns,
                 self._wake.set,
+                is_alone=len(specs) == 1,
             )
         self._campaigns: dict[str, asyncio.Task[object]] = {}
         self._taking_part.defer(self._withdraw)
@@ -201,7 +206,9 @@ class Work(Supervised):
         for spec in self._specs:
             kept[spec.name.journal] = Retention(None, journal_bytes(spec))
             if spec.name.inbox in spec.inputs:
-                kept[spec.name.inbox] = Retention(None, 2 * WINDOW_BYTES + spec.state_bytes)
+                kept[spec.name.inbox] = Retention(
+                    None, STOPPED_WINDOW_BYTES + WINDOW_BYTES + spec.state_bytes
+                )
         for route, retention in kept.items():
             await self._log.declare(route, "effectively_once", retention)
 

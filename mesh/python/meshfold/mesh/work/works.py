@@ -14,11 +14,14 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.report import TaskRow
 from meshfold.mesh.rpc.election import MeshElectorate
+from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.routes import DurableRoutes
 from meshfold.mesh.work.task import STATE_BYTES_MAX, TaskSpec
+from meshfold.mesh.work.task_server import TaskServer
 from meshfold.mesh.work.term import Term
+from meshfold.mesh.work.turns import Turns
 from meshfold.mesh.work.work import Work
 from meshfold.security import Keyring
 
@@ -37,6 +40,7 @@ COUNTERS: Final = (
     "expired",
     "dead_dropped",
     "lost_commits",
+    "skipped",
 )
 
 
@@ -53,6 +57,7 @@ class Works:
         durable: DurableRoutes,
         voters: VoterClient,
         electorate: MeshElectorate,
+        responder: Responder,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -61,10 +66,12 @@ class Works:
         self._durable = durable
         self._voters = voters
         self._electorate = electorate
+        self._turns = Turns()
         self._lock = threading.Lock()
         self._works: dict[str, Work] = {}
         self._scope = scope.child("work")
         scope.defer(self._hand_over)
+        TaskServer(me, trust.book, responder, self.terms)
 
     def start(self, specs: Sequence[TaskSpec], lease_s: float, options: ShareOptions) -> Work:
         """Become a candidate for the tasks of a work. Raises as `Node.singleton`."""
@@ -86,11 +93,16 @@ class Works:
                 self._durable,
                 self._voters,
                 self._electorate,
+                self._turns,
                 specs,
                 lease_s,
                 options,
             )
             return self._works[name]
+
+    def names(self) -> list[str]:
+        """Return the names of the work that is declared here, also if it has failed."""
+        return [name for name, work in list(self._works.items()) if work.state != "closed"]
 
     def terms(self) -> list[Term]:
         """Return the terms of the tasks that this node runs."""

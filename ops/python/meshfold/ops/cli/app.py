@@ -36,6 +36,7 @@ from meshfold.ops.cli import (
     up,
     voter_commands,
     why,
+    work,
 )
 from meshfold.ops.cli.audit import log
 from meshfold.ops.cli.audit_flow import flow
@@ -69,6 +70,7 @@ audit.command()(flow)
 app.add_typer(routes.app, name="route")
 app.add_typer(grants.app, name="grant")
 app.add_typer(keys.app, name="key")
+app.add_typer(work.app, name="work")
 app.add_typer(queues.app, name="queue")
 app.add_typer(readers.app, name="reader")
 app.add_typer(links.app, name="link")

@@ -25,7 +25,6 @@ from meshfold.mesh.protocol.queues import (
     JOB_BYTES_MAX,
     REASON_CHARS_MAX,
     TASK,
-    DeadJob,
     JobLease,
     Leased,
     LeaseQuery,
@@ -37,14 +36,14 @@ from meshfold.mesh.protocol.queues import (
     SettleQuery,
 )
 from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
+from meshfold.mesh.work.dead_letters import DEAD_BYTES_MAX, Letter
 from meshfold.mesh.work.queues.answers import QueueAnswers
 from meshfold.mesh.work.queues.cancellations import Cancellations
 from meshfold.mesh.work.queues.conversion import converted, obstacle
-from meshfold.mesh.work.queues.dead_letters import DeadLetters
 from meshfold.mesh.work.queues.members import QueueMembers
 from meshfold.mesh.work.queues.settings import DELAYED_MAX, QueueSettings
 from meshfold.mesh.work.records import OutputBatch
-from meshfold.mesh.work.task import Task, TaskContext, TaskSpec
+from meshfold.mesh.work.task import Clearing, Task, TaskContext, TaskSpec
 
 __all__ = ("QueueTask", "queue_spec")
 
@@ -69,6 +68,7 @@ def queue_spec(settings: QueueSettings) -> TaskSpec:
         (),
         f"a queue of {settings.jobs.text} with {given.delivery_mode} and {given.ordering_policy}",
         settings.state_bytes,
+        DEAD_BYTES_MAX,
         commit_s=0.0,
     )
 
@@ -76,12 +76,15 @@ def queue_spec(settings: QueueSettings) -> TaskSpec:
 class QueueTask(Task):
     """A queue on the node that runs it. Its caller commits before it passes an answer on."""
 
+    calls_functions = False
+
     def __init__(self, context: TaskContext, settings: QueueSettings) -> None:
+        super().__init__(context)
         self.settings = settings
         self._graph = context.graph
         self._counters = context.counters
         self._table = settings.table()
-        self._dead = DeadLetters(settings.jobs, context.saved)
+        self._dead = context.dead
         #: the batch of jobs that is entering the mailbox, and those of them that have no room yet
         self._batch = b""
         self._entering: list[Event[Any]] = []
@@ -174,7 +177,6 @@ class QueueTask(Task):
             "batch": self._batch if self._entering else b"",
             "entering": b"%d" % len(self._entering),
             **{f"{_BLOCK}{number}": data for (number, _), data in self._blocks.items()},
-            **self._dead.parts,
             **self._answers.parts,
             **self._cancellations.parts,
             **self._members.save(self._now),
@@ -233,6 +235,16 @@ class QueueTask(Task):
         if (expired := self._table.expired) > self._expired:
             self._counters["expired"] += expired - self._expired
             self._expired = expired
+
+    def bury(self, event: Event[Any], description: bytes, reason: str) -> None:
+        """Make a dead letter of a job that cannot be read."""
+        self._bury(event, "", reason, description or self.settings.jobs.schema.description)
+
+    def clear(self, clearing: Clearing) -> None:
+        """Refuse: consumers may hold its jobs."""
+        raise WiringError(
+            f"{self.settings.name} is a queue", fix="use `meshfold queue purge`", item=self.settings.name
+        )
 
     def _bury(self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None) -> None:
         """Make a dead letter. If the job has another schema than the poison route, the copy there has no payload."""
@@ -373,12 +385,14 @@ class QueueTask(Task):
             name = self.settings.name
             raise WouldBlock(f"{name} holds more jobs than its capacity", route=name)
 
-        def taken(letter: DeadJob, job: Event[Any], description: bytes) -> bool:
-            if jobs is not None and letter.job not in jobs:
+        def taken(letter: Letter) -> bool:
+            if jobs is not None and letter.about.job not in jobs:
                 return False
             try:
                 return self._table.redrive(
-                    letter.group, converted(job, description, self.settings.jobs), self._now
+                    letter.about.group,
+                    converted(letter.event, letter.description, self.settings.jobs),
+                    self._now,
                 )
             except (DecodeError, SchemaMismatch):
                 return False
@@ -430,10 +444,10 @@ class QueueTask(Task):
         self._bury_poisoned()
         removed = set[str]()
 
-        def taken(letter: DeadJob, job: Event[Any], description: bytes) -> bool:
-            if chosen(letter.job):
-                removed.add(letter.job)
-            return letter.job in removed
+        def taken(letter: Letter) -> bool:
+            if chosen(letter.about.job):
+                removed.add(letter.about.job)
+            return letter.about.job in removed
 
         self._dead.remove(taken)
         return removed
@@ -462,6 +476,6 @@ class QueueTask(Task):
             oldest_age=self._table.oldest_age(self._now) / 1e9,
             groups=groups,
             dead=len(self._dead),
-            dead_letters=self._dead.newest(DEAD_SHOWN_MAX),
+            dead_letters=tuple(letter.about for letter in self._dead.newest(DEAD_SHOWN_MAX)),
             counters=dict(self._counters),
         )

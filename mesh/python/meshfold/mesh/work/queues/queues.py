@@ -11,6 +11,8 @@ from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.protocol.queues import TASK
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.work.queues.host_client import HostClient
@@ -55,7 +57,7 @@ class Queues:
     def host_of(self, name: str) -> HostClient:
         """Return a connection to the host of a queue."""
         return HostClient(
-            name,
+            TaskName(name, TASK),
             self._me,
             self._trust.directory,
             self._requester,

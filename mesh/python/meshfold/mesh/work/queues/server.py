@@ -185,7 +185,7 @@ async def _reaches_end(term: Term) -> bool:
     empty = 0
     for _ in range(PURGE_LOOKS):
         await asyncio.sleep(PURGE_LOOK_S)
-        empty += term.caught_up
-        if empty >= EMPTY_LOOKS and term.caught_up:
+        empty += term.inputs.caught_up
+        if empty >= EMPTY_LOOKS and term.inputs.caught_up:
             return True
     return False

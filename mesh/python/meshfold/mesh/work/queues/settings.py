@@ -11,7 +11,7 @@ from meshfold.core import MailboxDescriptor, Retry, Route
 from meshfold.core.errors import WiringError
 from meshfold.core.model.route import require_same_schema
 from meshfold.mesh.member.work_names import work_pattern
-from meshfold.mesh.work.queues.dead_letters import DEAD_BYTES_MAX
+from meshfold.mesh.work.dead_letters import DEAD_BYTES_MAX
 
 __all__ = ("QueueSettings",)
 

@@ -1,0 +1,141 @@
+"""The events that a task has given up, and keeps for `redrive`. Each is a part of the state, so it is written only once.
+
+A letter keeps the schema that its event had, and is converted only when it is redriven.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from meshfold._native import pack_events, redact, unpack_events
+from meshfold.core import Event, Route, Schema
+from meshfold.mesh.protocol.queues import REASON_CHARS_MAX, DeadJob
+
+__all__ = ("DEAD_BYTES_MAX", "DeadLetters", "Letter", "dead_bytes_within")
+
+DEAD_MAX: Final = 10_000
+DEAD_BYTES_MAX: Final = 4 * 1024 * 1024
+_PREFIX: Final = "dead "
+_SCHEMA: Final = "schema "
+_REDRIVEN: Final = "redriven"
+
+
+def dead_bytes_within(state_bytes: int) -> int:
+    """Return how much of a task's state its dead letters may take."""
+    return min(DEAD_BYTES_MAX, state_bytes // 4)
+
+
+class _Saved(NamedTuple):
+    about: DeadJob
+    #: the name of the part that describes its schema
+    schema: str
+    address: str
+    packed: bytes
+
+
+_DECODER: Final = msgspec.msgpack.Decoder(_Saved)
+
+
+class Letter(NamedTuple):
+    """A dead letter."""
+
+    about: DeadJob
+    event: Event[Any]
+    #: of the schema that its value has
+    description: bytes
+
+
+class DeadLetters:
+    """The newest dead letters of a task, oldest first.
+
+    :param routes: those that the task knows
+    :param bytes_max: for all letters. An event above a quarter of it is kept without its payload
+    """
+
+    def __init__(self, routes: Iterable[Route[Any]], saved: Mapping[str, bytes], bytes_max: int) -> None:
+        self._routes = {route.address: route for route in routes}
+        self._bytes_max = bytes_max
+        self._letters = {name: saved[name] for name in sorted(saved) if name.startswith(_PREFIX)}
+        self._schemas = {name: data for name, data in saved.items() if name.startswith(_SCHEMA)}
+        self._uses = Counter(_DECODER.decode(data).schema for data in self._letters.values())
+        self._number = int(max(self._letters, default="0").removeprefix(_PREFIX))
+        self._size = sum(map(len, self._letters.values()))
+        #: an ordered set of the letters that the task is to take again
+        self._redriven = dict.fromkeys(saved.get(_REDRIVEN, b"").decode().splitlines())
+
+    def __len__(self) -> int:
+        return len(self._letters)
+
+    @property
+    def parts(self) -> dict[str, bytes]:
+        """The parts of the state."""
+        redriven = {_REDRIVEN: "\n".join(self._redriven).encode()} if self._redriven else {}
+        return self._letters | self._schemas | redriven
+
+    def add(self, event: Event[Any], description: bytes, group: str, reason: str) -> int:
+        """Keep an event with the description of its schema. Return how many older ones were dropped for it."""
+        schema = _SCHEMA + hashlib.sha256(description).hexdigest()[:16]
+        self._schemas[schema] = description
+        self._uses[schema] += 1
+        self._number += 1
+        packed = pack_events([event if event.payload_size <= self._bytes_max // 4 else redact(event)])
+        about = DeadJob(event.id, group, reason[: 2 * REASON_CHARS_MAX])
+        data = msgspec.msgpack.encode(_Saved(about, schema, event.route.address, packed))
+        self._letters[f"{_PREFIX}{self._number:016}"] = data
+        self._size += len(data)
+        before = len(self)
+        while len(self) > DEAD_MAX or self._size > self._bytes_max:
+            self._drop(next(iter(self._letters)))
+        return before - len(self)
+
+    def newest(self, count: int, event_id: str | None = None) -> list[Letter]:
+        """Return the last letters, or the last of one event."""
+        names = [name for name in self._letters if event_id is None or self._about(name).job == event_id]
+        return [self._letter(name) for name in names[-count:]]
+
+    def remove(self, taken: Callable[[Letter], bool]) -> int:
+        """Offer each letter to a function, and remove those that it takes. Return their number."""
+        before = len(self)
+        for name in list(self._letters):
+            if taken(self._letter(name)):
+                self._drop(name)
+        return before - len(self)
+
+    def redrive(self, chosen: Callable[[Letter], bool]) -> int:
+        """Have the task take some letters again. Return their number."""
+        names = [name for name in self._letters if chosen(self._letter(name))]
+        self._redriven |= dict.fromkeys(names)
+        return len(names)
+
+    def next_redriven(self) -> tuple[str, Letter] | None:
+        """Return the next letter that is to be taken again, and its name for `taken`."""
+        name = next(iter(self._redriven), None)
+        return None if name is None else (name, self._letter(name))
+
+    def taken(self, name: str) -> None:
+        """Remove a letter that was redriven, unless it is gone."""
+        if name in self._redriven:
+            self._drop(name)
+
+    def _about(self, name: str) -> DeadJob:
+        return _DECODER.decode(self._letters[name]).about
+
+    def _letter(self, name: str) -> Letter:
+        saved = _DECODER.decode(self._letters[name])
+        route = self._routes.get(saved.address) or Route.parse(saved.address, schema=Schema.bytes())
+        return Letter(saved.about, unpack_events(route, saved.packed)[0], self._schemas[saved.schema])
+
+    def _drop(self, name: str) -> None:
+        data = self._letters.pop(name)
+        self._redriven.pop(name, None)
+        self._size -= len(data)
+        schema = _DECODER.decode(data).schema
+        self._uses[schema] -= 1
+        if not self._uses[schema]:
+            del self._uses[schema]
+            del self._schemas[schema]

@@ -1,0 +1,105 @@
+"""`SavedOperators`: gives the saved state of operators to the version of the program that runs now.
+
+Invariants
+- An operator gets only a state that was saved with its name, and with the same stages.
+- A state that does not fit is refused, unless the user has asked to start afresh.
+- The state of an operator that this version does not have is kept for a month. So a rollback loses none.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from meshfold._native import wall_ns
+from meshfold.core import Graph
+from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
+from meshfold.core.operators.graph_state import capture_state, named_operators, restore_state
+
+__all__ = ("SavedOperators",)
+
+_log = logging.getLogger("meshfold.mesh")
+
+KEPT_NS: Final = 30 * 86_400 * 10**9
+_OPERATOR: Final = "operator "
+_PROGRAM: Final = "program"
+
+
+class _Known(NamedTuple):
+    """An operator of this version, or of an earlier one."""
+
+    #: the addresses of its first input and of its output
+    ends: tuple[str, str]
+    #: since when no version has had it, in ns since 1970; 0 while one does
+    absent_ns: int = 0
+
+
+class SavedOperators:
+    """Restores the operators that are installed in a graph.
+
+    :param afresh: whether an operator whose state does not fit begins without one
+    :raises WiringError, SchemaMismatch: if one does not fit
+    """
+
+    def __init__(self, graph: Graph, saved: Mapping[str, bytes], *, afresh: bool) -> None:
+        self._graph = graph
+        self._afresh = afresh
+        #: how many states were dropped because they did not fit
+        self.dropped = 0
+        self._known = {
+            name: _Known((info.inputs[0].route.address, info.sink.address if info.sink else ""))
+            for name, info in named_operators(graph).items()
+            if info.inputs
+        }
+        self._absent: dict[str, bytes] = {}
+        earlier = msgspec.msgpack.decode(saved[_PROGRAM], type=dict[str, _Known]) if _PROGRAM in saved else {}
+        new = {known.ends: name for name, known in self._known.items() if name not in earlier}
+        for part, data in saved.items():
+            if part.startswith(_OPERATOR):
+                name = part.removeprefix(_OPERATOR)
+                if not self._restore(name, data) and name in earlier:
+                    self._keep(name, data, earlier[name], new)
+        self._program = msgspec.msgpack.encode(self._known)
+
+    def _restore(self, name: str, data: bytes) -> bool:
+        """Return whether this version has the operator."""
+        try:
+            return not restore_state(self._graph, {name: data})
+        except (WiringError, SchemaMismatch, DecodeError) as error:
+            self._drop_or_refuse(name, error.what, error)
+            return True
+
+    def _keep(self, name: str, data: bytes, known: _Known, new: Mapping[tuple[str, str], str]) -> None:
+        now_ns = wall_ns(self._graph)
+        if not known.absent_ns and known.ends in new:
+            self._drop_or_refuse(
+                name, f'the operator "{name}" has a saved state, and is now "{new[known.ends]}"'
+            )
+        elif now_ns - (known.absent_ns or now_ns) < KEPT_NS:
+            if not known.absent_ns:
+                _log.warning(
+                    "%s no longer has the operator %s; its state is kept for 30 days", self._graph.name, name
+                )
+            self._known[name] = _Known(known.ends, known.absent_ns or now_ns)
+            self._absent[_OPERATOR + name] = data
+
+    def _drop_or_refuse(self, name: str, why: str, cause: Exception | None = None) -> None:
+        work = self._graph.name
+        if self._afresh:
+            _log.warning("%s starts %s afresh: %s", work, name, why)
+            self.dropped += 1
+            return
+        what = f"{work} cannot continue: {why}"
+        fix = "go back to the earlier version, or declare the work with afresh=True, so that this operator begins empty"
+        if isinstance(cause, SchemaMismatch):
+            fix += "; or, if its sums and keys stay right, accept the old schema with keep_state=True"
+            raise SchemaMismatch(what, fix=fix, **cause.fields) from None
+        raise WiringError(what, fix=fix, item=name) from None
+
+    def save(self) -> dict[str, bytes]:
+        """Return the parts of the state. Raises as `capture_state`."""
+        parts = {_OPERATOR + name: data for name, data in capture_state(self._graph).items()}
+        return {**self._absent, **parts, _PROGRAM: self._program}

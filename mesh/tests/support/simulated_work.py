@@ -1,0 +1,78 @@
+"""A source, a reader and some workers in the simulation, for the tests of the work `sums`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from meshfold.core import Graph, Route, Schema, route
+from meshfold.mesh import Node
+from meshfold.mesh.node.apps.runner import App
+from meshfold.testing import SimulatedMesh
+
+NUMBERS = route("plant", "line", "numbers", schema=Schema.int())
+RESULTS = route("plant", "line", "results", schema=Schema.int())
+
+#: Declares work on a node.
+Declare = Callable[[Node], object]
+
+
+def doubling(first: Callable[[int], int] = int) -> Callable[[Graph], object]:
+    return lambda graph: graph.pipe(NUMBERS).map(first).map(lambda number: 2 * number).into(RESULTS)
+
+
+def singleton(build: Callable[[Graph], object], **options: Any) -> Declare:
+    return lambda node: node.singleton("sums", **options)(build)
+
+
+def _app(declare: Declare) -> App:
+    async def app(node: Node, stop: asyncio.Event) -> None:
+        declare(node)
+
+    return app
+
+
+class Plant:
+    def __init__(self, mesh: SimulatedMesh, source: Node, reader: Node) -> None:
+        self.mesh = mesh
+        self.source = source
+        self._reader = reader
+        self.results = self.collect(RESULTS)
+
+    @classmethod
+    async def start(cls, mesh: SimulatedMesh) -> Plant:
+        return cls(mesh, *await mesh.start("source", "reader", owners=["plant"]))
+
+    def collect(self, r: Route[int]) -> list[int]:
+        values = list[int]()
+        self._reader.graph.observe(r, lambda event: values.append(event.value))
+        self._reader.read(r, since="first")
+        return values
+
+    async def store(self, values: Iterable[Any], r: Route[Any] = NUMBERS) -> None:
+        bridge = await self.source.share(r, contract="at_least_once").ready()
+        self.source.graph.publish_many(r, list(values))
+        await bridge.reached("durable")
+
+    async def workers(self, *declares: Declare) -> list[Node]:
+        """Start the nodes w1, w2 and so on."""
+        return [
+            await self.mesh.start((f"w{number}", _app(declare)), owners=["plant", "work"])
+            for number, declare in enumerate(declares, 1)
+        ]
+
+    async def deploy(self, declare: Declare, worker: str = "w1") -> None:
+        await self.mesh.restart(worker, _app(declare))
+
+    async def has(self, results: list[int], within: float = 30) -> None:
+        await self.mesh.until(lambda: len(self.results) >= len(results), within)
+        assert self.results == results
+
+    async def dead_letters(self, options: str = "") -> list[dict[str, str]]:
+        shown = await self.mesh.command(f"work show sums --json {options}")
+        return [letter for task in shown.json["tasks"] for letter in task["dead_letters"]]
+
+    async def is_well(self) -> None:
+        await self.mesh.advance(10)
+        assert not (await self.mesh.status()).problems

@@ -1,0 +1,205 @@
+"""No backlog and no single event stops work for good."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from meshfold.core import Graph, Schema, field, route, sum_
+from meshfold.testing import SimulatedMesh
+from simulated_work import NUMBERS, RESULTS, Plant, doubling, singleton
+
+LABELS = route("plant", "line", "labels", schema=Schema.bytes())
+
+
+@pytest.fixture
+async def plant(simulated_mesh: SimulatedMesh) -> Plant:
+    return await Plant.start(simulated_mesh)
+
+
+def sleeping(seconds: Callable[[int], float]) -> Callable[[int], int]:
+    def slow(number: int) -> int:
+        time.sleep(seconds(number))
+        return number
+
+    return slow
+
+
+@pytest.mark.parametrize(
+    ("count", "seconds"),
+    [(3000, lambda number: 0.001), (4, lambda number: 7.0), (1500, lambda number: 0.05 * (number > 1440))],
+    ids=["many", "each longer than the lease", "suddenly slow"],
+)
+async def test_a_singleton_works_off_a_backlog_with_a_slow_function(
+    plant: Plant, count: int, seconds: Callable[[int], float]
+) -> None:
+    await plant.store(range(count))
+    app = singleton(doubling(sleeping(seconds)))
+    await plant.workers(app, app)
+    await plant.has([2 * number for number in range(count)], within=90)
+    await plant.is_well()
+
+
+async def test_partitions_keep_their_leases_while_all_are_slow(plant: Plant) -> None:
+    await plant.store(range(400))
+    build = doubling(sleeping(lambda number: 0.02))
+    await plant.workers(lambda node: node.partitioned("sums", route=NUMBERS, by=int, partitions=6)(build))
+    await plant.mesh.until(lambda: len(plant.results) == 400, within=12)
+    assert sorted(plant.results) == list(range(0, 800, 2))
+
+
+async def test_the_outputs_of_a_backlog_take_as_many_commits_as_they_need(plant: Plant) -> None:
+    def build(graph: Graph) -> None:
+        graph.pipe(NUMBERS).map(lambda number: bytes(30_000 if number > 500 else 1)).into(LABELS)
+        doubling()(graph)
+
+    await plant.store(range(700))
+    await plant.workers(singleton(build, state_bytes=2**20))
+    await plant.has(list(range(0, 1400, 2)))
+    await plant.is_well()
+
+
+async def test_an_event_whose_outputs_fit_no_commit_becomes_a_dead_letter(plant: Plant) -> None:
+    def build(graph: Graph) -> None:
+        graph.pipe(NUMBERS).map(lambda number: bytes(2**21 if number == 7 else 1)).into(LABELS)
+        doubling()(graph)
+
+    await plant.store([1, 2, 7, 3])
+    await plant.workers(singleton(build, state_bytes=2**20))
+    await plant.has([2, 4, 6])
+    assert "above 1048576" in (await plant.dead_letters())[0]["reason"]
+
+
+async def test_an_event_that_makes_a_function_raise_can_be_shown_and_redriven(plant: Plant) -> None:
+    broken = {2}
+
+    def check(number: int) -> int:
+        if number in broken:
+            raise ValueError(f"no price for {number}")
+        return number
+
+    plant.mesh.allow_failures("no price")
+    await plant.workers(singleton(doubling(check)))
+    await plant.store([1, 2, 3])
+    await plant.has([2, 6])
+    await plant.mesh.restart("w1")
+    await plant.mesh.advance(2)
+    assert "sums/main has dead letters: 1" in " ".join((await plant.mesh.status()).problems)
+    (letter,) = await plant.dead_letters()
+    assert "ValueError: no price for 2" in letter["reason"]
+    assert (await plant.dead_letters(f"--event {letter['event']}"))[0]["value"] == "2"
+    broken.clear()
+    assert (await plant.mesh.command("work redrive sums --json")).json["redriven"] == 1
+    await plant.has([2, 6, 4])
+    await plant.is_well()
+
+
+async def test_an_event_that_ends_its_process_three_times_alone_becomes_a_dead_letter(plant: Plant) -> None:
+    mesh = plant.mesh
+    crashes = list[int]()
+
+    def crash_at_30(number: int) -> int:
+        if number == 30:
+            crashes.append(number)
+            mesh.kill("w1")
+            threading.Event().wait()
+        return number
+
+    await plant.workers(singleton(doubling(crash_at_30)))
+    await mesh.stop("w1")
+    await plant.store(range(50))
+    while len(plant.results) < 49:
+        mesh.launch("w1")
+        await mesh.until(lambda: not mesh.is_running("w1") or len(plant.results) == 49)
+    assert plant.results == [2 * number for number in range(50) if number != 30]
+    # The first crash was in a step of several events.
+    assert len(crashes) == 4
+    assert "ended 3 times" in (await plant.dead_letters())[0]["reason"]
+
+
+async def test_cuts_during_a_slow_event_do_not_make_it_a_dead_letter(plant: Plant) -> None:
+    await plant.store([1])
+    await plant.workers(singleton(doubling(sleeping(lambda number: 20))))
+    await plant.mesh.advance(22)
+    for _ in range(4):
+        await plant.mesh.advance(3)
+        with plant.mesh.cut("w1"):
+            await plant.mesh.advance(3)
+    await plant.has([2], within=90)
+
+
+async def test_a_function_that_hangs_is_a_problem(plant: Plant) -> None:
+    await plant.store([1, 2])
+    await plant.workers(singleton(doubling(sleeping(lambda number: 50 if number == 2 else 0.2))))
+    await plant.mesh.advance(35)
+    assert "has not returned from the event" in " ".join((await plant.mesh.status()).problems)
+    await plant.has([2, 4])
+    await plant.is_well()
+
+
+@pytest.mark.slow
+async def test_a_partition_that_outgrows_its_state_stops_alone(plant: Plant) -> None:
+    clicks = route("plant", "web", "clicks", schema=Schema.of(dict[str, str], name="click"))
+
+    def build(graph: Graph) -> None:
+        graph.pipe(clicks).window(1000, aggregate=len, partition_by=field("user")).into(RESULTS)
+
+    def declare(node: Any, **options: int) -> object:
+        return node.partitioned("sums", route=clicks, by=field("user"), partitions=3, **options)(build)
+
+    await plant.source.share(clicks, contract="at_least_once").ready()
+    await plant.workers(lambda node: declare(node, state_bytes=2**20))
+    plant.source.graph.publish_many(clicks, [{"user": "bot", "page": "x" * 20_000}] * 200)
+    await plant.mesh.advance(10)
+    of_the_bot = len(plant.results)
+    plant.source.graph.publish_many(clicks, [{"user": str(number), "page": ""} for number in range(12)])
+    await plant.mesh.advance(10)
+    assert plant.results[of_the_bot:].count(1) >= 4
+    problems = " ".join((await plant.mesh.status()).problems)
+    assert "raise state_bytes" in problems
+    assert "purge" not in problems
+    await plant.deploy(declare)
+    await plant.mesh.until(lambda: len(plant.results) == 212)
+
+
+def totals(graph: Graph) -> None:
+    graph.pipe(NUMBERS).window(100, aggregate=sum_()).map(int).into(RESULTS)
+
+
+@pytest.mark.parametrize("partitions", [0, 2])
+async def test_commands_skip_a_backlog_and_read_it_again(plant: Plant, partitions: int) -> None:
+    mesh = plant.mesh
+
+    def declare(node: Any) -> object:
+        if partitions:
+            return node.partitioned("sums", route=NUMBERS, by=lambda number: 0, partitions=partitions)(totals)
+        return node.singleton("sums")(totals)
+
+    await plant.workers(declare)
+    await plant.store([1, 2])
+    await plant.has([1, 3])
+    assert (await mesh.command("work rewind sums", check=False)).code == 2
+    assert (await mesh.command("work rewind sums --yes --json")).json["to"] == "first"
+    await plant.has([1, 3, 1, 3])
+    await mesh.command("work skip sums --yes")
+    await plant.store([10])
+    await plant.has([1, 3, 1, 3, 13])
+    assert (await mesh.command("work reset sums --yes --json")).json["work"] == "sums"
+    await plant.has([1, 3, 1, 3, 13, 1, 3, 13])
+    assert {task["behind"] for task in (await mesh.command("work ls --json")).json["tasks"]} == {0}
+    await mesh.stop("w1")
+    assert "no node runs it" in (await mesh.command("work ls", check=False)).out
+
+
+async def test_a_skip_counts_what_it_leaves_out(plant: Plant) -> None:
+    await plant.store(range(100))
+    await plant.workers(singleton(doubling(sleeping(lambda number: 0.5))))
+    await plant.mesh.advance(3)
+    assert 80 < (await plant.mesh.command("work ls --json")).json["tasks"][0]["behind"] < 100
+    skipped = (await plant.mesh.command("work skip sums --yes --json")).json["skipped"]
+    await plant.store([1000])
+    await plant.mesh.until(lambda: 2000 in plant.results, within=5)
+    assert len(plant.results) - 1 + skipped == 100

@@ -1,0 +1,172 @@
+"""What a new version of a work does with the saved state. Each test is a row of docs/guide/deploy.md."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from meshfold.core import Graph, Schema, route, sum_, value
+from meshfold.core.operators.pipeline import Pipeline
+from meshfold.testing import SimulatedMesh
+from simulated_work import NUMBERS, RESULTS, Plant, doubling, singleton
+
+PRICES = route("plant", "shop", "prices", schema=Schema.int())
+ALARMS = route("plant", "line", "alarms", schema=Schema.int())
+
+Stages = Callable[[Pipeline[int]], Pipeline[Any]]
+
+
+@pytest.fixture
+async def plant(simulated_mesh: SimulatedMesh) -> Plant:
+    return await Plant.start(simulated_mesh)
+
+
+def total(pipe: Pipeline[int]) -> Pipeline[Any]:
+    return pipe.window(5, aggregate=sum_())
+
+
+def program(stages: Stages, **options: Any) -> Callable[[Any], object]:
+    return singleton(lambda graph: stages(graph.pipe(NUMBERS)).map(int).into(RESULTS), **options)
+
+
+@pytest.mark.parametrize(
+    "stages",
+    [lambda pipe: total(pipe.filter(value > 0)), lambda pipe: total(pipe.filter(bool).map(abs))],
+    ids=["expression", "functions"],
+)
+async def test_a_filter_or_map_can_be_added(plant: Plant, stages: Stages) -> None:
+    await plant.workers(program(total))
+    await plant.store([1, 2])
+    await plant.has([1, 3])
+    await plant.deploy(program(stages))
+    await plant.store([3])
+    await plant.has([1, 3, 6])
+
+
+@pytest.mark.parametrize(
+    "stages",
+    [
+        lambda pipe: pipe.window(1, aggregate=sum_()),
+        lambda pipe: total(pipe).window(1, aggregate=sum_()),
+        lambda pipe: pipe.window(5, aggregate=sum_(), partition_by=value),
+        lambda pipe: pipe.scan(sum_()),
+    ],
+    ids=["smaller window", "further window", "other key", "other kind"],
+)
+async def test_a_changed_stage_is_refused_unless_it_starts_afresh(plant: Plant, stages: Stages) -> None:
+    plant.mesh.allow_failures("cannot continue")
+    await plant.workers(program(total))
+    await plant.store([1, 2])
+    await plant.has([1, 3])
+    await plant.deploy(program(stages))
+    await plant.store([10])
+    await plant.mesh.advance(3)
+    problems = " ".join((await plant.mesh.status()).problems)
+    assert plant.results == [1, 3]
+    assert "afresh=True" in problems
+    assert f"{NUMBERS.text} -> {RESULTS.text}" in problems
+    assert "purge" not in problems
+    await plant.deploy(program(stages, afresh=True))
+    await plant.has([1, 3, 10])
+    await plant.deploy(program(stages, afresh=True))
+    await plant.is_well()
+
+
+async def test_an_added_operator_keeps_its_state_and_its_numbers_over_a_rollback(plant: Plant) -> None:
+    def with_alarms(graph: Graph) -> None:
+        doubling()(graph)
+        total(graph.pipe(NUMBERS)).map(int).into(ALARMS)
+
+    alarms = plant.collect(ALARMS)
+    await plant.workers(singleton(with_alarms))
+    for version, number in ((doubling(), 1), (with_alarms, 20), (with_alarms, 300)):
+        await plant.store([number])
+        await plant.mesh.until(lambda number=number: 2 * number in plant.results)  # type: ignore[misc]
+        await plant.deploy(singleton(version))
+    assert alarms == [1, 301]
+
+
+@pytest.mark.parametrize("partitions", [0, 2])
+async def test_a_new_input_starts_at_its_first_event(plant: Plant, partitions: int) -> None:
+    def declare(build: Callable[[Graph], object]) -> Callable[[Any], object]:
+        if partitions:
+            return lambda node: node.partitioned("sums", route=NUMBERS, by=int, partitions=partitions)(build)
+        return singleton(build)
+
+    def with_prices(graph: Graph) -> None:
+        doubling()(graph)
+        graph.pipe(NUMBERS).lookup_join(PRICES, lambda count, price: count * price).into(ALARMS)
+
+    bills = plant.collect(ALARMS)
+    await plant.store([7], PRICES)
+    await plant.workers(declare(doubling()))
+    await plant.store([1])
+    await plant.has([2])
+    await plant.deploy(declare(with_prices))
+    await plant.store([3])
+    await plant.has([2, 6])
+    assert await plant.mesh.until(lambda: bills) == [21]
+
+
+def by_key(by: Any, **options: Any) -> Callable[[Any], object]:
+    def build(graph: Graph) -> None:
+        graph.pipe(NUMBERS).window(9, aggregate=len, partition_by=value).into(RESULTS)
+
+    return lambda node: node.partitioned("sums", route=NUMBERS, by=by, partitions=3, **options)(build)
+
+
+async def test_other_keys_are_refused_unless_all_partitions_start_afresh(plant: Plant) -> None:
+    plant.mesh.allow_failures("cannot continue")
+    await plant.workers(by_key(value))
+    await plant.store(range(6))
+    await plant.has([1] * 6)
+    await plant.deploy(by_key(lambda number: number))
+    await plant.store(range(6))
+    await plant.has([1] * 6 + [2] * 6)
+    await plant.deploy(by_key(lambda number: f"A{number}"))
+    await plant.store(range(6))
+    await plant.mesh.advance(3)
+    assert "`by` gives other keys" in " ".join((await plant.mesh.status()).problems)
+    await plant.deploy(by_key(lambda number: f"A{number}", afresh=True))
+    await plant.has([1] * 6 + [2] * 6 + [1] * 6)
+
+
+async def test_old_and_new_versions_of_partitions_run_side_by_side(plant: Plant) -> None:
+    def version(build: Callable[[Graph], object]) -> Callable[[Any], object]:
+        return lambda node: node.partitioned("sums", route=NUMBERS, by=int, partitions=3)(build)
+
+    def with_prices(graph: Graph) -> None:
+        doubling()(graph)
+        graph.pipe(NUMBERS).lookup_join(PRICES, lambda count, price: count * price).into(ALARMS)
+
+    bills = plant.collect(ALARMS)
+    await plant.store([7], PRICES)
+    await plant.workers(version(doubling()), version(doubling()))
+    for worker in ("w1", "w2"):
+        await plant.deploy(version(with_prices), worker)
+        await plant.mesh.advance(8)
+    await plant.store(range(9))
+    await plant.mesh.until(lambda: len(bills) == 9)
+    assert sorted(bills) == list(range(0, 63, 7))
+    await plant.is_well()
+
+
+async def test_an_event_of_a_newer_schema_waits_for_its_program_or_for_the_rollback(plant: Plant) -> None:
+    mesh = plant.mesh
+    texts = route("plant", "line", "numbers", schema=Schema.str(version=2))
+    await plant.workers(singleton(doubling()))
+    await plant.store([1])
+    plant.source = await mesh.restart("source")
+    await plant.store(["two"], texts)
+    await plant.has([2])
+    await mesh.advance(3)
+    assert "deploy the version that reads it" in " ".join((await mesh.status()).problems)
+    plant.source = await mesh.restart("source")
+    await plant.store([3])
+    await plant.has([2, 6])
+    (letter,) = await plant.dead_letters()
+    assert (await plant.dead_letters(f"--event {letter['event']}"))[0]["value"] == "'two'"
+    assert (await mesh.command(f"work redrive sums --event {letter['event']}", check=False)).code == 1
+    assert (await mesh.command("work discard sums --yes --json")).json["discarded"] == 1
+    await plant.is_well()

@@ -1,0 +1,243 @@
+"""`meshfold work`: list and show singletons and partitioned work, handle their dead letters, and change where they read."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable
+from datetime import datetime
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import typer
+from meshfold.core.concurrency.tasks import all_of
+from meshfold.core.errors import ConfigError, MeshfoldError
+from meshfold.core.model.registry import ExitCode
+from meshfold.mesh.protocol.call import Record
+from meshfold.mesh.protocol.work import (
+    TASK_LETTERS,
+    TASK_MOVE,
+    TASK_SHOW,
+    ChangeLetters,
+    MoveTask,
+    ShowTask,
+    TaskSnapshot,
+)
+from meshfold.ops.cli.options import Invocation, on_mesh
+from meshfold.ops.lookup.answers import require_answer
+
+if TYPE_CHECKING:
+    from meshfold.mesh import Node
+
+__all__ = ("app",)
+
+app = typer.Typer(no_args_is_help=True, help="Work that fails over: singletons and partitions.")
+Name = Annotated[str, typer.Argument(help="the name of the work")]
+Events = Annotated[list[str] | None, typer.Option("--event", help="the id of a dead letter; default: all")]
+Yes = Annotated[bool, typer.Option("--yes", help="confirm it")]
+#: Long enough for a takeover.
+ASK_S = 8.0
+#: The tasks that read the inputs of a work.
+FIRST_TASKS = ("main", "shuffle", "queue")
+
+
+class WorkListing(Record, frozen=True):
+    """The tasks that have answered, and a text for each other one that has a saved state."""
+
+    tasks: list[TaskSnapshot]
+    off: list[str]
+
+
+async def _tasks(node: Node, work: str | None) -> dict[tuple[str, str], bool]:
+    """Return the work and the name of each task, and whether it runs.
+
+    :raises ConfigError: if there is no such work
+    """
+    reports = require_answer(await node.inspector.reports()).answers.values()
+    saved = [
+        saved.task.rpartition("/") for report in reports if report.voter for saved in report.voter.saved_tasks
+    ]
+    tasks = {(name, task): False for name, _, task in saved}
+    tasks |= {(row.work, row.task): True for report in reports for row in report.work}
+    chosen = {name: tasks[name] for name in sorted(tasks, key=_order) if work in (None, name[0])}
+    if work is not None and not chosen:
+        raise ConfigError(f"there is no work named {work!r}", fix="`meshfold work ls` lists all", item="NAME")
+    return chosen
+
+
+def _order(name: tuple[str, str]) -> tuple[str, bool, int, str]:
+    work, task = name
+    return work, task not in FIRST_TASKS, len(task), task
+
+
+async def _listing(node: Node, work: str | None = None, event: str | None = None) -> WorkListing:
+    async def ask(name: tuple[str, str], runs: bool) -> TaskSnapshot | str:
+        try:
+            if runs:
+                return await node.admin.task(*name).ask(TASK_SHOW, ShowTask(*name, event), ASK_S)
+        except MeshfoldError as error:
+            return f"{'/'.join(name)}: {error.what}"
+        return f"{'/'.join(name)}: no node runs it"
+
+    answers = await all_of(ask(name, runs) for name, runs in (await _tasks(node, work)).items())
+    return WorkListing(
+        [answer for answer in answers if not isinstance(answer, str)],
+        [answer for answer in answers if isinstance(answer, str)],
+    )
+
+
+def _table(listing: WorkListing) -> list[str]:
+    if not listing.tasks:
+        return listing.off or ["there is no work"]
+    lines = [f"{'TASK':<32} {'NODE':<16} {'BEHIND':>10} {'DEAD':>6} {'MISSED':>8}"]
+    for task in listing.tasks:
+        behind = "?" if task.behind is None else task.behind
+        missed = task.counters.get("missed", 0)
+        lines.append(
+            f"{f'{task.work}/{task.task}':<32} {task.node:<16} {behind:>10} {task.dead:>6} {missed:>8}"
+        )
+    return lines + listing.off
+
+
+def _with_letters(listing: WorkListing) -> list[str]:
+    letters = [letter for task in listing.tasks for letter in task.dead_letters]
+    lines = [*_table(listing), *(["the newest dead letters:"] if letters else [])]
+    for letter in letters:
+        lines.append(f"  {letter.event}  {letter.route}  {letter.reason}")
+        lines += [f"    {letter.value}"] if letter.value else []
+    return lines
+
+
+@app.command("ls")
+@on_mesh
+def ls(call: Invocation) -> None:
+    """List all tasks, and how many events they are behind; exit code 1 if one does not run.
+
+    Example: meshfold work ls
+    """
+    listing = call.run(_listing)
+    call.emit(listing, _table)
+    raise typer.Exit(ExitCode.DOES_NOT_HOLD if listing.off else ExitCode.HOLDS)
+
+
+@app.command()
+@on_mesh
+def show(
+    call: Invocation,
+    name: Name,
+    event: Annotated[
+        str | None, typer.Option("--event", help="show this dead letter, with its value")
+    ] = None,
+) -> None:
+    """Show the tasks of a work, and their newest dead letters with the reasons.
+
+    Example: meshfold work show means
+    """
+    call.emit(call.run(lambda node: _listing(node, name, event)), _with_letters)
+
+
+def _changing_letters(
+    name: str, action: Literal["redrive", "discard"], events: list[str] | None
+) -> Callable[[Node], Awaitable[int]]:
+    async def change(node: Node) -> int:
+        answers = await all_of(
+            node.admin.task(*task).ask(
+                TASK_LETTERS, ChangeLetters(*task, secrets.token_hex(8), action, events), ASK_S
+            )
+            for task in await _tasks(node, name)
+        )
+        return sum(answer.events or 0 for answer in answers)
+
+    return change
+
+
+@app.command()
+@on_mesh
+def redrive(call: Invocation, name: Name, event: Events = None) -> None:
+    """Give dead letters to the work again; exit code 1 if a named one is not there, or still cannot be read.
+
+    Every operator that reads their route gets them, also one that has had them before.
+
+    Example: meshfold work redrive means
+    """
+    count = call.run(_changing_letters(name, "redrive", event or None))
+    call.emit({"work": name, "redriven": count}, lambda _: [f"events back in {name}: {count}"])
+    raise typer.Exit(ExitCode.DOES_NOT_HOLD if count < len(set(event or ())) else ExitCode.HOLDS)
+
+
+@app.command()
+@on_mesh
+def discard(call: Invocation, name: Name, event: Events = None, yes: Yes = False) -> None:
+    """Remove dead letters for good.
+
+    Example: meshfold work discard means --yes
+    """
+    _confirm(f"this removes dead letters of {name}", yes=yes)
+    count = call.run(_changing_letters(name, "discard", event or None))
+    call.emit({"work": name, "discarded": count}, lambda _: [f"dead letters removed from {name}: {count}"])
+
+
+def _confirm(what: str, *, yes: bool) -> None:
+    if not yes:
+        raise ConfigError(what, fix="confirm it with --yes", item="--yes")
+
+
+def _moving(
+    name: str, action: Literal["skip", "rewind", "reset"], since_ns: int = 0
+) -> Callable[[Node], Awaitable[int | None]]:
+    async def move(node: Node) -> int | None:
+        first = next(iter(await _tasks(node, name)))
+        request = MoveTask(*first, secrets.token_hex(8), action, since_ns)
+        return (await node.admin.task(*first).ask(TASK_MOVE, request, ASK_S)).events
+
+    return move
+
+
+@app.command()
+@on_mesh
+def skip(call: Invocation, name: Name, yes: Yes = False) -> None:
+    """Leave out all events that are stored now. The operators keep their state.
+
+    Example: meshfold work skip means --yes
+    """
+    _confirm(f"{name} will never get the events that it has not read", yes=yes)
+    count = call.run(_moving(name, "skip"))
+    skipped = "an unknown number of" if count is None else count
+    call.emit({"work": name, "skipped": count}, lambda _: [f"{name} has skipped {skipped} events"])
+
+
+@app.command()
+@on_mesh
+def rewind(
+    call: Invocation,
+    name: Name,
+    to: Annotated[str, typer.Option("--to", help="`first`, or a time such as 2030-01-01T08:00Z")] = "first",
+    yes: Yes = False,
+) -> None:
+    """Empty the operators, and read the stored events again. Their results are published as new events.
+
+    Example: meshfold work rewind means --to first --yes
+    """
+    since_ns = _since_ns(to)
+    _confirm(f"{name} will lose its state, and publish its results again", yes=yes)
+    call.run(_moving(name, "rewind", since_ns))
+    call.emit({"work": name, "to": to}, lambda _: [f"{name} reads again, from {to}"])
+
+
+def _since_ns(text: str) -> int:
+    try:
+        return 0 if text == "first" else max(0, int(datetime.fromisoformat(text).timestamp() * 1e9))
+    except ValueError:
+        raise ConfigError(
+            f"--to {text!r} is not a time", fix="write first, or 2030-01-01T08:00Z", item="--to"
+        ) from None
+
+
+@app.command()
+@on_mesh
+def reset(call: Invocation, name: Name, yes: Yes = False) -> None:
+    """Begin as new work does: at the first stored event, with empty operators, and without dead letters.
+
+    Example: meshfold work reset means --yes
+    """
+    _confirm(f"{name} will lose its state and its dead letters, and publish its results again", yes=yes)
+    call.run(_moving(name, "reset"))
+    call.emit({"work": name}, lambda _: [f"{name} begins anew"])
