@@ -73,6 +73,16 @@ async def test_an_event_whose_outputs_fit_no_commit_becomes_a_dead_letter(plant:
     assert "above 1048576" in (await plant.dead_letters())[0]["reason"]
 
 
+async def test_an_event_that_fits_no_state_becomes_a_dead_letter(plant: Plant) -> None:
+    def build(graph: Graph) -> None:
+        graph.pipe(LABELS).window(10, aggregate=len).into(RESULTS)
+
+    await plant.store([b"a", bytes(2**21), b"b"], LABELS)
+    await plant.workers(singleton(build, state_bytes=2**20))
+    await plant.has([1, 2])
+    assert "above 1048576" in (await plant.dead_letters())[0]["reason"]
+
+
 async def test_an_event_that_makes_a_function_raise_can_be_shown_and_redriven(plant: Plant) -> None:
     broken = {2}
 

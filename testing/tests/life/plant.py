@@ -23,6 +23,8 @@ from testing.tests.life.model.history import (
     EVERYONE,
     QUEUE,
     SITE,
+    SUMMARIES,
+    TOTALS,
     DeadLetter,
     Period,
     Right,
@@ -266,6 +268,21 @@ class Plant:
         for letter in shown.json["dead_letters"] if shown.code == 0 else ():
             number = self.world.numbers[letter["job"]]
             self.history.dead_letters.append(DeadLetter(self.mesh.elapsed_s, QUEUE, number, letter["reason"]))
+
+    async def discard_dead_letters(self) -> None:
+        """Note the dead letters of the singleton and the partitions, and remove those of all work."""
+        for work in (SUMMARIES, TOTALS):
+            if work not in self.history.consumers:
+                continue
+            shown = await self.mesh.command(f"work show {work} --json")
+            for letter in (letter for task in shown.json["tasks"] for letter in task["dead_letters"]):
+                number = self.world.numbers[letter["event"]]
+                self.history.dead_letters.append(
+                    DeadLetter(self.mesh.elapsed_s, work, number, letter["reason"])
+                )
+            await self.mesh.command(f"work discard {work} --yes")
+        if QUEUE in self.history.consumers:
+            await self.mesh.command(f"queue purge {QUEUE} --dead --yes")
 
     async def measure(self, repeated: str, *, quiet: bool = False) -> None:
         """Note the sizes after one repetition of something. See `sizes.measure` for `quiet`."""

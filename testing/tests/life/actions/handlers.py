@@ -11,7 +11,7 @@ from meshfold.mesh import Node
 
 from testing.tests.life.actions.durations import a_moment, a_while, until_it_shows
 from testing.tests.life.gateway import KEEP_BYTES, TICK_S
-from testing.tests.life.model.history import QUEUE, TABLE
+from testing.tests.life.model.history import QUEUE, SUMMARIES, TABLE
 from testing.tests.life.model.recovery import REPETITIONS
 from testing.tests.life.model.violation import CATCH_UP_S
 from testing.tests.life.plant import OFFICE, Plant
@@ -165,8 +165,12 @@ async def event_too_large_for_a_job(plant: Plant, dice: Random) -> None:
 
 
 async def event_too_large_for_a_state(plant: Plant, dice: Random) -> None:
-    with plant.trouble("large event"):
+    """It becomes a dead letter of the singleton and of the queue, which the operator removes."""
+    with plant.trouble("large event", shows=SUMMARIES):
         await burst(plant, dice, 1, photo_bytes=1_500_000)
+        await until_it_shows(plant)
+        await plant.look_at_dead_letters()
+        await plant.discard_dead_letters()
 
 
 async def _run_script(plant: Plant, foreign: bool, keep: str) -> None:

@@ -55,6 +55,7 @@ async def new_input(plant: Plant, dice: Random) -> None:
 async def new_partition_key(plant: Plant, dice: Random) -> None:
     """The new version may be refused, so it is rolled back."""
     await burst(plant, dice, 20)
+    plant.mesh.allow_failures("cannot continue")
     with plant.trouble("another key"):
         await plant.deploy(*plant.workers, key_prefix="kiln ")
         await burst(plant, dice, 20)

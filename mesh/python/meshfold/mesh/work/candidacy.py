@@ -139,7 +139,7 @@ class Candidacy:
 
     def _pause_after(self, error: MeshfoldError) -> float:
         """Return the seconds until the next attempt. Raise the error if the work is to fail on this node."""
-        if isinstance(error, TooLarge) and error.fields.get("because") == "outputs":
+        if isinstance(error, TooLarge) and error.fields.get("because") == "step":
             # The next term takes smaller steps, and gives up an event that is too much alone.
             self._last_term = self._last_term[0], error.what
             return DEPOSED_S

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -26,13 +27,19 @@ ATTEMPTS_MAX: Final = 4
 #: A snapshot follows after so many commits, or so many bytes if the state is smaller. This bounds the time of a takeover.
 CHANGES_MAX: Final = 128
 CHANGES_BYTES: Final = 1024 * 1024
-#: A state that takes more of `state_bytes` is to blame for a commit that is too large. Otherwise the outputs are.
+#: The state is to blame for a commit that is too large if it takes these parts of `state_bytes`, now and in the last commit.
+#: Otherwise the step is: by its outputs, or by what it has added.
 STATE_PART: Final = 0.9
+EARLIER_STATE_PART: Final = 0.5
 
 
 def journal_bytes(spec: TaskSpec) -> int:
     """The space of a journal: a snapshot, changes of up to twice its size, the next snapshot, and their frames."""
     return 4 * spec.state_bytes + CHANGES_BYTES
+
+
+def _size_of(parts: Mapping[str, bytes]) -> int:
+    return sum(len(name) + len(data) for name, data in parts.items())
 
 
 class TaskJournal:
@@ -87,7 +94,7 @@ class TaskJournal:
 
         :raises TooLarge: if they exceed `state_bytes`
         """
-        size = sum(len(name) + len(data) for name, data in parts.items())
+        size = _size_of(parts)
         self._check_size(size, sum(len(output.meta) + len(output.payload) for output in outputs))
         token = self._lease.token.number
         first = next_number(self.state.number, token)
@@ -110,13 +117,14 @@ class TaskJournal:
         size = state_bytes + output_bytes
         limit = self._spec.state_bytes
         if size > limit:
+            was_large = _size_of(self.state.parts) >= limit * EARLIER_STATE_PART
             raise TooLarge(
                 f"the state and outputs of {self._spec.name.election} have {size} bytes, above {limit}",
                 fix="raise state_bytes; the work then continues from its last commit",
                 item=self._spec.name.work,
                 size_bytes=size,
                 limit_bytes=limit,
-                because="outputs" if state_bytes < limit * STATE_PART else "state",
+                because="state" if was_large and state_bytes >= limit * STATE_PART else "step",
             )
 
     def _not_kept(self) -> StoreDamaged:

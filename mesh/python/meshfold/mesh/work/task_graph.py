@@ -208,7 +208,7 @@ class TaskGraph:
                 f"{self.spec.name.work} published more than {OUTPUT_EVENTS_MAX} events on {route.text} at once",
                 fix="emit fewer events for each input",
                 item=route.text,
-                because="outputs",
+                because="step",
             )
         outputs: list[OutputBatch] = []
         while (batch := tap.drain(BATCH_EVENTS_MAX, BATCH_BYTES_MAX)) is not None:
