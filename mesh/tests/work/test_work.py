@@ -312,7 +312,7 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
         hub.share(NUMBERS, contract="at_least_once")
         work = a.singleton("big", state_bytes=1 << 20)(grow)
         totals = collect(hub, TOTALS)
-        hub.graph.publish(NUMBERS, 3_000_000)
+        hub.graph.publish_many(NUMBERS, [600_000, 2_400_000])
         await until(lambda: work.state == "failed")
         with pytest.raises(TooLarge):
             await work.ready()
@@ -320,8 +320,8 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
             await work.close()
             work = a.singleton("big", lease=LEASE_S)(grow)
             hub.graph.publish(NUMBERS, 1)
-            await until(lambda count=more: len(totals) > count)
-        assert [one.value for one in totals] == [3_000_000, 3_000_001, 3_000_002]
+            await until(lambda count=more: len(totals) > count + 1)
+        assert [one.value for one in totals] == [600_000, 3_000_000, 3_000_001, 3_000_002]
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ __all__ = (
     "TASK_LETTERS",
     "TASK_MOVE",
     "TASK_SHOW",
-    "ChangeLetters",
+    "ChangeTaskLetters",
     "DeadEvent",
     "MoveTask",
     "ShowTask",
@@ -55,7 +55,7 @@ class TaskSnapshot(Record, frozen=True, kw_only=True):
     dead_letters: list[DeadEvent]
 
 
-class ChangeLetters(ChangeRequest, frozen=True):
+class ChangeTaskLetters(ChangeRequest, frozen=True):
     """Has a task take dead letters again, or forget them."""
 
     work: str
@@ -94,7 +94,7 @@ TASK_SHOW: Final = Call(
 )
 TASK_LETTERS: Final = Call(
     "task_letters",
-    ChangeLetters,
+    ChangeTaskLetters,
     TaskChanged,
     answered_by="node",
     timeout_s=4.0,

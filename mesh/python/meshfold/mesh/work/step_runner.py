@@ -1,4 +1,4 @@
-"""`StepRunner`: gives a task its events in the steps that `Steps` plans."""
+"""`StepRunner`: gives a task its events in the steps that `StepPlanner` plans."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, Final
 from meshfold.core import Event
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import Subtasks
-from meshfold.mesh.work.steps import TRIES_MAX, Steps
+from meshfold.mesh.work.step_planner import TRIES_MAX, StepPlanner
 from meshfold.mesh.work.task import Clearing, Piece
 from meshfold.mesh.work.task_graph import TaskGraph
 from meshfold.mesh.work.task_inputs import TaskInputs
@@ -42,7 +42,7 @@ class StepRunner:
         self._graph = graph
         self._inputs = inputs
         self._last_error = last_error
-        self._steps = Steps(graph.head.trial)
+        self._planner = StepPlanner(graph.head.trial)
 
     def stop(self) -> None:
         """Take no more events."""
@@ -55,7 +55,7 @@ class StepRunner:
 
     def caught_up(self) -> None:
         """Note that no event waits."""
-        self._steps.caught_up()
+        self._planner.caught_up()
         self._graph.head.trial = None
         self.is_on_trial = False
 
@@ -81,14 +81,14 @@ class StepRunner:
 
     async def _step(self, waiting: list[Event[Any]], commit: Callable[[], Awaitable[None]]) -> bool:
         graph = self._graph
-        step = self._steps.next(len(waiting))
+        step = self._planner.next(len(waiting))
         events = waiting[: step.events]
         self.is_on_trial = step.trial is not None
         graph.head.trial = step.trial
         if step.gives_up:
             reason = self._last_error or f"its process has ended {TRIES_MAX} times while it alone was handled"
             self._bury(events, events[0].route.schema.description, reason)
-            self._steps = Steps(None)
+            self._planner = StepPlanner(None)
             return True
         if step.trial is not None:
             await commit()
@@ -131,4 +131,4 @@ class StepRunner:
         self._graph.head.trial = None
         self._last_error = ""
         self._inputs.done(len(events))
-        self._steps.done(len(events), seconds, output_bytes, self._graph.room_bytes)
+        self._planner.done(len(events), seconds, output_bytes, self._graph.room_bytes)

@@ -19,7 +19,7 @@ from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store import Origin, Position
 from meshfold.mesh.work.dead_letters import DeadLetters
 from meshfold.mesh.work.records import OutputBatch
-from meshfold.mesh.work.steps import Trial
+from meshfold.mesh.work.step_planner import Trial
 from meshfold.mesh.work.task import Clearing, TaskContext, TaskSpec
 
 __all__ = ("TaskGraph", "TaskHead")

@@ -15,7 +15,7 @@ from meshfold.mesh.protocol.work import (
     TASK_LETTERS,
     TASK_MOVE,
     TASK_SHOW,
-    ChangeLetters,
+    ChangeTaskLetters,
     DeadEvent,
     MoveTask,
     ShowTask,
@@ -86,7 +86,7 @@ class TaskServer:
             letter.about.job, route.text, letter.about.reason, _value_of(letter) if with_value else ""
         )
 
-    async def _change_letters(self, sender: Identity, asked: ChangeLetters) -> TaskChanged:
+    async def _change_letters(self, sender: Identity, asked: ChangeTaskLetters) -> TaskChanged:
         term = self._running(sender, asked.work, asked.task)
         if asked.task == QUEUE:
             fix = "use `meshfold queue redrive`, `queue cancel` or `queue purge --dead`"

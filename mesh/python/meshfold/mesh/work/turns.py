@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from meshfold.mesh.work.steps import STEP_S
+from meshfold.mesh.work.step_planner import STEP_S
 
 __all__ = ("Turns",)
 

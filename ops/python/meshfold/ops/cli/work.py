@@ -16,7 +16,7 @@ from meshfold.mesh.protocol.work import (
     TASK_LETTERS,
     TASK_MOVE,
     TASK_SHOW,
-    ChangeLetters,
+    ChangeTaskLetters,
     MoveTask,
     ShowTask,
     TaskSnapshot,
@@ -140,7 +140,7 @@ def _changing_letters(
     async def change(node: Node) -> int:
         answers = await all_of(
             node.admin.task(*task).ask(
-                TASK_LETTERS, ChangeLetters(*task, secrets.token_hex(8), action, events), ASK_S
+                TASK_LETTERS, ChangeTaskLetters(*task, secrets.token_hex(8), action, events), ASK_S
             )
             for task in await _tasks(node, name)
         )

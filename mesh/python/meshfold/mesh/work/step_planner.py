@@ -1,4 +1,4 @@
-"""`Steps`: how many events a task takes at once, and which event is to blame if its process dies. No network, no clock.
+"""`StepPlanner`: how many events a task takes at once, and which event is to blame if its process dies. No network, no clock.
 
 Nouns
 - A **step** gives some events to the user's functions. Nothing else of the node runs meanwhile, unless the step is in a thread.
@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-__all__ = ("STEP_S", "TRIES_MAX", "Step", "Steps", "Trial")
+__all__ = ("STEP_S", "TRIES_MAX", "Step", "StepPlanner", "Trial")
 
 #: Seconds that a step should take, and the most events in one.
 STEP_S: Final = 0.02
@@ -50,7 +50,7 @@ class Step(NamedTuple):
     gives_up: bool = False
 
 
-class Steps:
+class StepPlanner:
     """Plans the steps of one term.
 
     :param failed: the trial that the last commit has announced
