@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from random import Random
+from typing import Final
 
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
 
-from testing.tests.life.actions.durations import a_moment, a_while, until_it_shows
+from testing.tests.life.actions.durations import LASTING, a_moment, a_while, until_it_shows
 from testing.tests.life.gateway import KEEP_BYTES, TICK_S
 from testing.tests.life.model.history import QUEUE, SUMMARIES, TABLE
 from testing.tests.life.model.recovery import REPETITIONS
@@ -17,6 +18,9 @@ from testing.tests.life.model.violation import CATCH_UP_S
 from testing.tests.life.plant import OFFICE, Plant
 from testing.tests.life.records import FOREIGN_READINGS, LINE, READINGS
 from testing.tests.life.worker import JOB_LEASE_S, JOB_RETRIES, LEASE_S
+
+#: Seconds for which the manual lets a handler take, before that is a fault.
+HANGS_S: Final = 60.0
 
 
 async def burst(plant: Plant, dice: Random, count: int, photo_bytes: int = 0) -> None:
@@ -48,9 +52,14 @@ async def handler_raises_until_restart(plant: Plant, dice: Random) -> None:
 async def handler_hangs(plant: Plant, dice: Random) -> None:
     """The database does not answer. Sometimes the office is killed meanwhile."""
     database = plant.world.services[TABLE]
-    with plant.trouble("handler hangs", shows=OFFICE):
+    with plant.trouble("handler hangs"):
         database.hangs = True
-        await a_while(plant, dice)
+        if dice.random() < LASTING:
+            await plant.mesh.advance(HANGS_S)
+            with plant.trouble("a call does not return", shows=OFFICE):
+                await until_it_shows(plant)
+        else:
+            await a_moment(plant, dice)
         database.hangs = False
     if dice.random() < 0.5:
         await plant.restart(OFFICE, kill=True)
