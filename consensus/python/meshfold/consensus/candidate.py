@@ -17,9 +17,9 @@ from meshfold.consensus.holding import Holding
 from meshfold.consensus.lease_table import Busy, Leadership
 from meshfold.consensus.timing import LEASE_S, LeaseTiming, check_lease
 from meshfold.consensus.token import Token
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import Fenced, MeshfoldError, NoQuorum, NotLeader, TransportClosed, TransportTimeout
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.ports import Clock
 
 __all__ = ("Candidate", "Electorate", "Granted", "Lease")

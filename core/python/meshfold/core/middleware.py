@@ -12,8 +12,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
 
 from meshfold._native import refuse_coroutine
+from meshfold.core.concurrency.async_functions import refuse_async, require_plain
 from meshfold.core.errors import WiringError
-from meshfold.core.model.async_functions import refuse_async, require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
 
 from meshfold._native import find_event, redact, refuse_coroutine
 from meshfold.core.access.sight import PrincipalSight
+from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.concurrency.iteration import Readable
 from meshfold.core.errors import PayloadGone
 from meshfold.core.kernel.columns import Columns
@@ -14,7 +15,6 @@ from meshfold.core.kernel.edge import Subscription
 from meshfold.core.kernel.kernel import SeqRange
 from meshfold.core.kernel.replay import Replayed
 from meshfold.core.kernel.stream import Stream
-from meshfold.core.model.async_functions import is_async
 from meshfold.core.model.event import Event
 from meshfold.core.model.registry import Action
 from meshfold.core.model.route import Route

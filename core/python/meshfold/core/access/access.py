@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn, Self
 
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.core.model.address import Address
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.registry import Action
 from meshfold.core.model.route import Route
 from meshfold.core.ports.access import Decision, Reason

@@ -31,6 +31,7 @@ from meshfold._native import (
     publish_all,
     set_note,
 )
+from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Wake
 from meshfold.core.errors import WouldBlock
@@ -42,7 +43,6 @@ from meshfold.core.kernel.queue_note import EdgeQueueNote
 from meshfold.core.kernel.replay import Replayed, replay
 from meshfold.core.kernel.stream import Stream
 from meshfold.core.model.arguments import check_capacity
-from meshfold.core.model.async_functions import is_async
 from meshfold.core.model.clocks import SystemClock
 from meshfold.core.model.event import Event, EventsByKey
 from meshfold.core.model.policy import overflow_rule

@@ -26,9 +26,9 @@ from meshfold._native import (
     when_room,
     window_for,
 )
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import MeshfoldError, WouldBlock
 from meshfold.core.kernel.failures import report_failure
-from meshfold.core.model.async_functions import require_plain
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from meshfold._native import attach_queue, declare, set_note
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
 from meshfold.core.flow.notes import TapNote
 from meshfold.core.links.inlet import Inlet
 from meshfold.core.links.link import Link
 from meshfold.core.links.tap import Tap
 from meshfold.core.model.arguments import check_capacity
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.policy import CREDIT_CLASSES, FlowPolicy, overflow_rule
 from meshfold.core.model.registry import Contract, Overflow
 from meshfold.core.model.route import Route, require_same_schema

@@ -20,10 +20,10 @@ from meshfold._native import (
     save_operator,
     set_note,
 )
+from meshfold.core.concurrency.async_functions import refuse_async
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import MeshfoldError, WiringError
 from meshfold.core.kernel.edge import Edge, EdgeNote, sum_counters
-from meshfold.core.model.async_functions import refuse_async
 from meshfold.core.operators.stage import Fold
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 from meshfold._native import refuse_coroutine
+from meshfold.core.concurrency.async_functions import refuse_async
 from meshfold.core.errors import WiringError
-from meshfold.core.model.async_functions import refuse_async
 from meshfold.core.model.route import Route, require_same_schema
 from meshfold.core.operators.engine_spec import (
     EngineSpec,

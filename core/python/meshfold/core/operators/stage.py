@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
+from meshfold.core.concurrency.async_functions import refuse_async
 from meshfold.core.errors import WiringError
-from meshfold.core.model.async_functions import refuse_async
 from meshfold.core.operators.expressions import Aggregate, Expr
 
 if TYPE_CHECKING:

@@ -17,9 +17,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack, get_args
 
 from meshfold._native import publish_reference, wall_ns
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import PayloadDamaged, PayloadGone, WiringError, WouldBlock
 from meshfold.core.model.arguments import check_choice, check_size
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 from meshfold.core.payloads.cache import SharedFetch

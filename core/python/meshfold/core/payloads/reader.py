@@ -9,8 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.files import sync_path
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, Fetch
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeVar, cast, get_args
 
 from meshfold._native import decode_scalar, encode_scalar
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import DecodeError, EncodeError, MeshfoldError, SchemaMismatch
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.schema.codec import (
     SCALARS,
     UNFIT,

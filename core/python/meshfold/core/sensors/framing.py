@@ -6,8 +6,8 @@ import binascii
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
-from meshfold.core.model.async_functions import require_plain
 
 __all__ = ("DelimitedMessageBuffer", "FrameAssembler", "Framer", "crc16")
 

@@ -9,9 +9,9 @@ import threading
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.kernel.kernel import Kernel
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 from meshfold.core.sensors.framing import Framer

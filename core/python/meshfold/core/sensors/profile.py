@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Self
 
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
 from meshfold.core.graph import Graph
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 

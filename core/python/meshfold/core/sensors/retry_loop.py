@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
-from meshfold.core.model.async_functions import require_plain
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.model.clocks import SystemClock
 from meshfold.core.model.failure_policy import Retry, plain_retry
 

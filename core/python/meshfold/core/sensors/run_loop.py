@@ -7,8 +7,8 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Self
 
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
-from meshfold.core.model.async_functions import require_plain
 
 __all__ = ("ManagedRunLoop",)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, TypeVar, Unpack
 
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.kernel.kernel import Kernel
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.event import Event
 from meshfold.core.model.failure_policy import Retry

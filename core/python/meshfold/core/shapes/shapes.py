@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
 from meshfold.core.flow.connections import connect
 from meshfold.core.kernel.edge import Edge
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.route import Route, require_same_schema
 from meshfold.core.operators.operator import Operator
 from meshfold.core.operators.pipeline import Pipeline

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from meshfold._native import operators, own, publish_owned
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.registry import Taint
 from meshfold.core.model.route import Route, route

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, Literal, TypeVar
 
 from meshfold._native import now_ns
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.kernel.edge import Edge
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.failure_policy import Retry, plain_retry
 from meshfold.core.writes.binding import Shadow

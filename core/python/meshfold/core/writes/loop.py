@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
 
 from meshfold._native import edges, frozen, now_ns, operators, publish_owned
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import WiringError
 from meshfold.core.kernel.edge import Edge
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route, route
 from meshfold.core.operators.operator import Operator

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 from meshfold._native import declare
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice
-from meshfold.core.model.async_functions import require_plain
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.event import Event
 from meshfold.core.model.failure_policy import Retry, plain_retry

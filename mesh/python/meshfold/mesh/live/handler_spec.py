@@ -10,8 +10,8 @@ from datetime import timedelta
 from typing import Any, Final, get_args, get_origin
 
 from meshfold.core import Event, Retry
+from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.errors import ConfigError, WiringError
-from meshfold.core.model.async_functions import is_async
 from meshfold.core.model.failure_policy import plain_retry
 from meshfold.mesh.base.durations import parse_duration
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar
 
 from meshfold.core import Retry, Route
 from meshfold.core.errors import WiringError
@@ -13,7 +14,8 @@ from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live import Bridge
 
 if TYPE_CHECKING:
-    from meshfold.mesh.node.session import Session
+    from meshfold.mesh.live.handler_spec import HandlerSpec
+    from meshfold.mesh.store.options import ReadOptions
 
 __all__ = ("Handler", "HandlesEvents")
 
@@ -65,12 +67,26 @@ class Handler(Generic[Argument, Result]):
         return self._running().close()
 
 
-class HandlesEvents:
+class RunsHandlers(Protocol):
+    """The parts of a connected node."""
+
+    def run_handler(
+        self, route: Route[Any], spec: HandlerSpec, options: ReadOptions | None, *, is_durable: bool
+    ) -> Bridge:
+        """Start a handler."""
+        ...
+
+
+class HandlesEvents(ABC):
     """The part of `Node` that has its handlers."""
 
-    _session: Session | None
-    #: those that were declared before the node was entered
-    _early_handlers: list[Callable[[Session], None]]
+    def __init__(self) -> None:
+        #: those that were declared before the node was entered
+        self._early_handlers: list[Callable[[RunsHandlers], None]] = []
+
+    @abstractmethod
+    def _connected(self) -> RunsHandlers | None:
+        """Return the running parts, or None if the node is not connected."""
 
     def on(
         self,
@@ -119,13 +135,13 @@ class HandlesEvents:
             options = ReadOptions(contract or "at_least_once", None if is_live else spec.name, since, site)
             runs: list[Bridge] = []
 
-            def start(session: Session) -> None:
-                runs.append(session.run_handler(r, spec, None if is_live else options, is_durable=is_durable))
+            def start(host: RunsHandlers) -> None:
+                runs.append(host.run_handler(r, spec, None if is_live else options, is_durable=is_durable))
 
-            if self._session is None:
+            if (connected := self._connected()) is None:
                 self._early_handlers.append(start)
             else:
-                start(self._session)
+                start(connected)
             return Handler(function, spec.name, lambda: runs[-1] if runs else None)
 
         return decorate

@@ -90,6 +90,7 @@ class Node(HandlesEvents):
         wait_s: float | None = None,
         health_listen: str | None = None,
     ) -> None:
+        super().__init__()
         self._name = name
         self._pid = os.getpid()
         self._wait_s = wait_s
@@ -107,8 +108,7 @@ class Node(HandlesEvents):
             )
         self._telemetry = telemetry
         self._context = context
-        self._session = None
-        self._early_handlers = []
+        self._session: Session | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._scope: CancelScope | None = None
         self._thread: LoopThread | None = None
@@ -687,6 +687,10 @@ class Node(HandlesEvents):
     def after_fork_in_child(self) -> None:
         """Disable the graph, because the child has no thread that runs it."""
         end_in_child(self._graph)
+
+    def _connected(self) -> Session | None:
+        check_process(self._pid)
+        return self._session
 
     def _running(self) -> Session:
         check_process(self._pid)

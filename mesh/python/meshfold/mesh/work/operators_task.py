@@ -17,8 +17,8 @@ from meshfold._native import (
     watch_failed,
 )
 from meshfold.core import Event, Graph, ManualClock, Route
+from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
-from meshfold.core.model.async_functions import is_async
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.dead_letters import dead_bytes_within
 from meshfold.mesh.work.packed import convert_event, described, split_described
