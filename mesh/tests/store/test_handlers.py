@@ -311,3 +311,18 @@ async def test_a_handler_and_a_reader_of_one_route_can_start_before_its_producer
     await mesh.advance(10)
     assert saved == [0, 1, 2]
     assert await problems(mesh) == ""
+
+
+async def test_what_was_handled_live_does_not_come_again_from_the_store(mesh: SimulatedMesh) -> None:
+    edge, office = await mesh.start("edge", "office")
+    saved: list[int] = []
+    await edge.share(COUNTS).ready()
+    await office.on(COUNTS, name="save")(saved.append).ready()
+    # The voters learn of the route only after its first events were sent live.
+    with mesh.pause("hub"):
+        shared = edge.share(COUNTS, contract="at_least_once")
+        edge.graph.publish_many(COUNTS, [0, 1, 2])
+        await mesh.until(lambda: len(saved) == 3)
+    edge.graph.publish(COUNTS, 3)
+    await shared.reached("stored", 120)
+    assert saved == [0, 1, 2, 3]

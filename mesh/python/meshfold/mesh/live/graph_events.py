@@ -5,16 +5,22 @@ To a named reader whose operators publish on the route, it is an observer: the p
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from meshfold._native import notes
 from meshfold.core import EdgeCounters, Event, Graph, Overflow, Route
 from meshfold.core.kernel.queue_note import QueueNote
 from meshfold.mesh.live.lanes import WaitingEvent
 
-__all__ = ("GraphEvents",)
+__all__ = ("EventName", "GraphEvents")
+
+#: Handled events that are remembered.
+REMEMBERED_MAX: Final = 16_384
+
+#: The producer, the incarnation and the number of an event.
+EventName = tuple[bytes, bytes, int]
 
 
 class GraphEvents:
@@ -29,6 +35,8 @@ class GraphEvents:
         self._open: OrderedDict[int, None] = OrderedDict()
         self._taken = 0
         self._final: EdgeCounters | None = None
+        #: the newest events that were handled. A producer can send some live before the voters know that it stores them
+        self.handled_last: deque[EventName] = deque(maxlen=REMEMBERED_MAX)
         #: events that are not tried again
         self.given_up_events = 0
 
@@ -47,7 +55,12 @@ class GraphEvents:
         return event, self._taken
 
     def handled(self, events: Sequence[WaitingEvent[int]]) -> None:
-        """Note that events are finished."""
+        """Note that the handler has returned for events."""
+        for waiting in events:
+            self.handled_last.append((waiting.event.producer, waiting.event.incarnation, waiting.event.seq))
+        self._finish(events)
+
+    def _finish(self, events: Sequence[WaitingEvent[int]]) -> None:
         for waiting in events:
             del self._open[waiting.ticket]
         self._note.handled = next(iter(self._open), self._taken + 1) - 1
@@ -58,7 +71,7 @@ class GraphEvents:
         if waiting.attempts:
             self._note.error = reason
             self._note.failures += 1
-        self.handled([waiting])
+        self._finish([waiting])
 
     def guard(self, event: Event[Any]) -> None:
         """Return None: only a reader of the store knows of crashes."""

@@ -1,7 +1,7 @@
 """`HandlerRun`: a handler on a connected node. It finds out whether the route is durable, and reads it accordingly.
 
 A route that is not stored yet is read live. A handler that has started before its producer changes to the store as soon as the voters
-know the route, and begins at its first event.
+know the route, and begins at its first event. It leaves out those that it has handled live.
 """
 
 from __future__ import annotations
@@ -103,7 +103,10 @@ class HandlerRun(Bridge):
         assert options is not None
         self._events.close(replaced=True)
         self._calls = None
-        self._stored = self._store.routes.handle(self._children, self.route, options, self._spec, None)
+        stored = self._store.routes.handle(self._children, self.route, options, self._spec, None)
+        stored.handled_live.update(self._events.handled_last)
+        self._events.handled_last.clear()
+        self._stored = stored
         self._become_ready()
 
     async def _first_contract(self, options: ReadOptions) -> str | None:
@@ -199,7 +202,8 @@ class HandlerRun(Bridge):
     def counters(self) -> dict[str, Any]:
         """See `Handler.counters`."""
         if self._stored is not None:
-            return self._stored.counters
+            counters = self._stored.counters
+            return counters | {name: counters[name] + self._tally[name] for name in ("handled", "failed")}
         queue = self._events.counters
         return {
             "handled": self._tally["handled"],

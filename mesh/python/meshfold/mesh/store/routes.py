@@ -164,7 +164,7 @@ class DurableRoutes:
 
     def handle(
         self, scope: Scope, route: Route[Any], options: ReadOptions, spec: HandlerSpec, source: Source | None
-    ) -> Bridge:
+    ) -> HandlerRead:
         """Read a route from the store for a handler. See `Node.on`.
 
         :raises WiringError: if this process does not own the node's folder

@@ -20,6 +20,7 @@ import msgspec
 
 from meshfold._native import pack_events, partition_events, plain_scalar, unpack_events, wall_ns
 from meshfold.core import Event, Route, Schema
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Expr
 from meshfold.mesh.member.work_names import TaskName
