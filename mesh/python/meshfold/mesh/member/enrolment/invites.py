@@ -19,6 +19,7 @@ import msgspec
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import as_config_error, write_private
 from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
+from meshfold.mesh.member.enrolment.reserved_names import refuse_reserved_name
 from meshfold.mesh.protocol.members import InviteRow, PutInvite
 from meshfold.mesh.protocol.subjects import Subjects, cluster_text
 from meshfold.mesh.transport.broker import Permissions
@@ -86,8 +87,9 @@ class Invites:
     ) -> JoinToken:
         """Create a token for a node of that name, or for `uses` nodes whose names begin with it.
 
-        :raises ConfigError: if there are too many invites or uses, or the folder cannot be written
+        :raises ConfigError: if there are too many invites or uses, the name is reserved, or the folder cannot be written
         """
+        refuse_reserved_name(name)
         if not 1 <= uses <= USES_MAX:
             raise ConfigError(f"a token for {uses} nodes", fix=f"1 to {USES_MAX}", item="--uses")
         if sum(1 for _ in self._folder.glob("*")) >= INVITES_MAX:

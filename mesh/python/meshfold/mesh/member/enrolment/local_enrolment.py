@@ -2,7 +2,7 @@
 
 The name decides the grants. `outsider` gets none. Any other name gets OWN on the routes whose owner token is that name,
 META_READ and PAYLOAD_OPEN on `>`, and LEAD for every election. `operator` may administer everything, too. A name that
-begins with `link-` only owns its routes.
+begins with `link-` only owns its routes. Reserved names are refused.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from meshfold.mesh.member.enrolment.grant_files import (
     save_grants,
 )
 from meshfold.mesh.member.enrolment.permissions import permissions
+from meshfold.mesh.member.enrolment.reserved_names import RESERVED_NAMES, refuse_reserved_name
 from meshfold.mesh.member.enrolment.restart_state import RestartState
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.protocol.subjects import Subjects
@@ -184,8 +185,10 @@ def local_voters(
 def check_voters(names: Sequence[str]) -> None:
     """Return if a mesh can have these voters.
 
-    :raises ConfigError: if there are too many, an even number of them, or one twice
+    :raises ConfigError: if there are too many, an even number of them, one twice, or one with a reserved name
     """
+    for name in names:
+        refuse_reserved_name(name)
     if len(names) % 2 == 0 or len(names) > VOTERS_MAX or len(set(names)) != len(names):
         raise ConfigError(
             f"{len(names)} voters: {', '.join(names)}",
@@ -196,7 +199,7 @@ def check_voters(names: Sequence[str]) -> None:
 
 def capabilities_for(name: str, *, operator: bool = False) -> tuple[Capability, ...]:
     """The capabilities that a name is granted when it enrols."""
-    if name == OUTSIDER:
+    if name == OUTSIDER or name in RESERVED_NAMES:
         return ()
     if name.startswith(LINK_PREFIX) and not operator:
         return (Capability(Action.OWN, f"read.logical.{escape_token(name)}.>"),)
@@ -221,8 +224,9 @@ def ownership_of(name: str) -> tuple[Capability, ...]:
 def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
     """Enrol this process as `name` in the mesh of `context`. A name keeps its keys and identity.
 
-    :raises ConfigError: if the authority's files cannot be read
+    :raises ConfigError: if the authority's files cannot be read, or the name is reserved
     """
+    refuse_reserved_name(name)
     # Several commands may be the first to run as `operator`.
     with taking_turns(context.state_dir / "nodes"):
         return _enrol(context, name, now_ms)

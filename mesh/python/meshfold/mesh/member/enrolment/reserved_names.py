@@ -1,0 +1,29 @@
+"""The owners under which the mesh keeps its own routes. A node owns the routes of its name, so no node may have one of these."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshfold.core.errors import ConfigError
+
+__all__ = ("RESERVED_NAMES", "refuse_reserved_name")
+
+#: Each with what is kept under it.
+RESERVED_NAMES: Final = {
+    "work": "the state of all work",
+    "elections": "all elections",
+    "invitations": "the invitations of all links",
+}
+
+
+def refuse_reserved_name(name: str) -> None:
+    """Return if a node may have this name.
+
+    :raises ConfigError: if it is reserved
+    """
+    if name in RESERVED_NAMES:
+        raise ConfigError(
+            f"a node cannot be named {name!r}, because it would own {RESERVED_NAMES[name]}",
+            fix=f"choose another name; if you want that, invite it with `--owner {name}`",
+            item=name,
+        )
