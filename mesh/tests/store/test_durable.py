@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from meshfold.core import Schema, route
-from meshfold.core.errors import Fenced, SchemaMismatch, StoreUnavailable, TransportTimeout, WiringError
+from meshfold.core.errors import Fenced, SchemaMismatch, TransportTimeout, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.enrolment.link_grants import link_capabilities
 from meshfold.mesh.node.local import LocalMesh
@@ -149,8 +149,8 @@ async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: Local
     async with mesh.node("hub"), mesh.node("edge") as edge:
         log = parts_of(edge).store.routes.log
         position = Position()
-        for r in (COUNTS, BLOBS):
-            await log.declare(r, "effectively_once", Retention())
+        await log.declare(COUNTS, "effectively_once", Retention())
+        await log.declare(BLOBS, "latest", Retention())
         rounds: tuple[list[tuple[Any, int]], ...] = (
             [(COUNTS, 1), (BLOBS, 1), (COUNTS, 1), (COUNTS, 2)],
             [(BLOBS, 1), (BLOBS, 5), (BLOBS, 3)],
@@ -219,8 +219,6 @@ async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
         with pytest.raises(WiringError, match="does not store"):
             edge.share(COUNTS).reached("durable")
         assert not list(mesh.state_dir.rglob("durable.db")) and not list(mesh.state_dir.rglob("MF_*"))
-        with pytest.raises(StoreUnavailable, match="lower keep_bytes"):
-            await edge.share(BLOBS, contract="at_least_once", keep_bytes=2**50).ready(WAIT_S)
 
 
 async def test_only_a_link_that_carries_the_route_can_report_events_as_replicated(mesh: LocalMesh) -> None:

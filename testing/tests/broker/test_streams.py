@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+import pytest
 from brokers import AnyBroker, SimulatedBroker, restart
 from meshfold.testing.broker.times import parse_time
 from plain_server import PlainServer
@@ -203,3 +204,48 @@ async def test_the_capacity_limits_what_streams_reserve_and_hold(tmp_path: Path)
     finally:
         real.stop()
         await simulated.stop()
+
+
+@pytest.mark.parametrize(("settings", "allowed"), [({"max_consumers": 2}, 2), ({}, 1000)], ids=str)
+async def test_a_stream_limits_its_consumers(
+    client: WireClient, settings: dict[str, int], allowed: int
+) -> None:
+    stream = WireStream(client)
+    await stream.create(**settings)
+    for number in range(allowed):
+        assert code(await stream.consume(f"c{number}")) is None
+    assert code(await stream.consume("more")) == 10026
+    assert code(await stream.consume("c0")) is None
+    await stream.call("CONSUMER.DELETE.S.c0")
+    assert code(await stream.consume("more")) is None
+
+
+async def test_after_a_restart_with_less_space_a_reservation_cannot_change_but_can_be_deleted(
+    tmp_path: Path,
+) -> None:
+    async def reserve(stream: WireStream) -> None:
+        assert code(await stream.create()) is None
+        await stream.fill("s.a", "s.a", data=bytes(3000))
+        assert code(await stream.create(name="A", subjects=["a"], max_bytes=9000)) is None
+
+    async def recover(stream: WireStream) -> None:
+        lower = CONFIG | {"name": "A", "subjects": ["a"], "max_bytes": 100}
+        assert code(await stream.call("STREAM.UPDATE.A", **lower)) == 10047
+        assert code(await stream.call("STREAM.DELETE.A")) is None
+        assert code(await stream.client.ask("s.a")) == 10023
+        assert (await stream.call("STREAM.PURGE.S", filter="s.a", seq=3))["purged"] == 2
+        assert code(await stream.client.ask("s.a")) is None
+
+    simulated = SimulatedBroker()
+    for capacity_bytes, step in ((10_000, reserve), (5000, recover)):
+        simulated.store.capacity_bytes = capacity_bytes
+        await simulated.start()
+        jetstream = f'jetstream {{ store_dir: "{tmp_path}", max_file_store: {capacity_bytes} }}'
+        real = PlainServer(tmp_path, f"{jetstream}\n{simulated.accounts.config()}")
+        try:
+            for port in (await real.port(), simulated.port):
+                async with WireClients.of(simulated, port) as clients:
+                    await step(WireStream(await clients.connect()))
+        finally:
+            real.stop()
+            await simulated.stop()

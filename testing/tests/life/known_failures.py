@@ -39,13 +39,6 @@ class KnownFailure:
 
 
 _LIST: Final = (
-    # The store
-    KnownFailure(
-        "second_producer_shrinks_retention",
-        "The last `share` sets the retention, so a script deletes events that their producer keeps for ever.",
-        "second_producer_keeps_less",
-        "lost for a wrong reason: table",
-    ),
     # Keys and members
     KnownFailure(
         "reader_away_over_a_rotation",

@@ -116,7 +116,7 @@ class KeyValues:
 
     def snapshot(self, prefix: str) -> dict[str, Versioned]:
         """Return all keys that begin with `prefix`, sorted by key."""
-        return {key: value for key, value in sorted(self.values.items()) if key.startswith(prefix)}
+        return {key: self.values[key] for key in sorted(key for key in self.values if key.startswith(prefix))}
 
     def changes(self, prefix: str, after: int, limit: int) -> tuple[list[Change], int]:
         """Return up to `limit` changes with an index above `after`, and the index up to which they are complete."""

@@ -17,6 +17,8 @@ class Message(NamedTuple):
     data: bytes
     reply: str = ""
     headers: Mapping[str, str] = MappingProxyType({})
+    #: the size of the headers as they were sent, with any padding and repeats
+    headers_bytes: int = 0
 
 
 #: Called in the transport's event loop, in the order of arrival for each subscription. It must not block. If it raises, the

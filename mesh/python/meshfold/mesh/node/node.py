@@ -236,7 +236,7 @@ class Node(HandlesEvents):
             With `block`, publish with `apublish` or from another thread, because the node's event loop does the sending.
             On a durable route up to 262,144 events wait for the outbox; then `reject` (the default) or `block` applies.
         :param keep: how long the broker keeps events, such as `12h` or `forever`; the default is `7d`
-        :param keep_bytes: the space that is reserved for the route, 256 MiB by default; beyond it the oldest events are removed
+        :param keep_bytes: their size, 256 MiB by default; beyond it the oldest are removed. A later `share` can only raise these limits
         :param keep_events: how many events the broker keeps
         :param outbox_bytes: the space on this node's disk, 256 MiB by default
         :param token: for `latest`: the token of this node's leadership; values with a lower one are then ignored
@@ -473,7 +473,7 @@ class Node(HandlesEvents):
         :param outputs: the routes to store for other nodes. None: all that operators write, except those of the layer `internal`
         :param lease: seconds after which another node takes over from one that has failed, from 0.2 to 60
         :param keep: how long the broker keeps outputs, and `keep_bytes` how many, as for `share`
-        :param state_bytes: limit for the state and the outputs of one commit, 1 to 60 MiB. The broker reserves four times as much
+        :param state_bytes: limit for the state and the outputs of one commit, 1 to 60 MiB. The store holds up to four times as much
         :param afresh: drop the saved state of operators that this version has changed. Otherwise the work fails here, and names them
         :raises GrantDenied: without OWN on `state.internal.work.NAME.>` and on the outputs, or if an input may not be read
         :raises WiringError: if the name is invalid or in use here, or the function reads no route or installs a queue

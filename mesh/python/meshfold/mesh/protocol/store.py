@@ -7,25 +7,31 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold.mesh.base.durations import duration_text
 from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
 from meshfold.mesh.protocol.live import ChunkQuery
 from meshfold.mesh.protocol.paging import Page
 
 __all__ = (
     "CHECKED_MAX",
+    "CREDIT_BYTES",
     "DURABLE_ACKNOWLEDGE",
     "DURABLE_CHECK",
     "DURABLE_CHUNK",
     "DURABLE_DECLARE",
     "DURABLE_FOLLOW",
     "DURABLE_GENERATION",
+    "DURABLE_KEEP",
     "DURABLE_PROVE",
     "DURABLE_PURGE",
+    "DURABLE_QUOTA",
     "DURABLE_ROUTES",
     "DURABLE_SCHEMA",
+    "DURABLE_SET_QUOTA",
     "DURABLE_STATE",
     "DURABLE_STORE",
     "DURABLE_TRIM",
+    "DURABLE_USAGE",
     "FOLLOWED_MAX",
     "SIZE_BYTES",
     "SIZE_BYTES_MIN",
@@ -44,18 +50,23 @@ __all__ = (
     "FollowRoutes",
     "Following",
     "Generation",
+    "Keep",
     "ListRoutes",
     "ListedRoute",
+    "NodeUsage",
     "Proof",
     "Prove",
     "Purge",
     "Purged",
+    "Quota",
     "Retention",
     "RoutePage",
     "RouteState",
+    "SetQuota",
     "SoughtEntry",
     "StateAnswer",
     "StoreSummary",
+    "StoreUsage",
     "Trim",
     "Trimmed",
     "WantedRetention",
@@ -64,9 +75,11 @@ __all__ = (
 )
 
 
-#: The space of a route that names no size.
+#: The limit of a route that names no size.
 SIZE_BYTES: Final = 256 * 1024 * 1024
 SIZE_BYTES_MIN: Final = 1024 * 1024
+#: What a node may store before it has heard of its quota.
+CREDIT_BYTES: Final = 4 * 1024 * 1024
 #: Routes that one consumer reads.
 FOLLOWED_MAX: Final = 64
 #: Entries that one check of the stream looks for.
@@ -79,9 +92,23 @@ class Retention(Record, frozen=True):
     """How much of a route the store keeps. Beyond any limit the oldest entries are removed. None is no limit."""
 
     age_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None
-    #: reserved at the broker
     size_bytes: Annotated[int, msgspec.Meta(ge=SIZE_BYTES_MIN, le=2**50)] = SIZE_BYTES
     events: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)] | None = None
+
+    def longest(self, other: Retention) -> Retention:
+        """Return the retention that has the higher of each limit."""
+        return Retention(
+            None if self.age_s is None or other.age_s is None else max(self.age_s, other.age_s),
+            max(self.size_bytes, other.size_bytes),
+            None if self.events is None or other.events is None else max(self.events, other.events),
+        )
+
+    @property
+    def text(self) -> str:
+        """The limits in words."""
+        age = "for ever" if self.age_s is None else f"for {duration_text(int(self.age_s * 1000))}"
+        events = "" if self.events is None else f" and {self.events} events"
+        return f"{age}, up to {self.size_bytes / 2**20:g} MiB{events}"
 
 
 class WantedRetention(Retention, frozen=True, forbid_unknown_fields=True):
@@ -116,6 +143,17 @@ class Declare(ChangeRequest, frozen=True):
     proof: bytes = b""
 
 
+class Quota(Record, frozen=True):
+    """What a node has in the store up to a message of one generation, and what it may have."""
+
+    generation: str
+    counted_seq: Count
+    used_bytes: Count
+    limit_bytes: Count
+    #: what it may store behind that message before it has to ask again
+    credit_bytes: Count
+
+
 class Declared(Record, frozen=True):
     """What a writer needs to store entries."""
 
@@ -126,6 +164,9 @@ class Declared(Record, frozen=True):
     ticket: bytes
     #: the schema that the voters have admitted
     schema_id: bytes = b""
+    #: the retention that holds, and the quota of the writer
+    retention: Retention | None = None
+    quota: Quota | None = None
 
 
 class FollowRoutes(Record, frozen=True):
@@ -215,7 +256,7 @@ class RoutePage(Record, frozen=True):
 
 
 class AskGeneration(Record, frozen=True):
-    """The query `durable_generation`. It names a route that the sender owns or may read."""
+    """The queries `durable_generation` and `durable_quota`. They name a route that the sender owns, or for the first may read."""
 
     route: str
 
@@ -224,6 +265,7 @@ class Generation(Record, frozen=True):
     """As in `Declared`."""
 
     generation: str
+    quota: Quota | None = None
 
 
 class Following(Record, frozen=True):
@@ -284,7 +326,7 @@ class Checked(Record, frozen=True):
 
 
 class Trim(ChangeRequest, frozen=True):
-    """The query `durable_trim`: remove the entries before a number, unless the generation has changed."""
+    """The query `durable_trim`: remove the entries of a state before a number, unless the generation has changed."""
 
     route: str
     before_seq: Count
@@ -310,6 +352,38 @@ class Purged(Record, frozen=True):
     route: str
     events: int
     size_bytes: int
+
+
+class Keep(ChangeRequest, frozen=True):
+    """The query `durable_keep`: set the retention of a route, and pin it. None unpins it."""
+
+    route: str
+    retention: WantedRetention | None
+
+
+class SetQuota(ChangeRequest, frozen=True):
+    """The query `durable_set_quota`: fix the quota of a node. None gives it the shared one again."""
+
+    node: Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
+    size_bytes: Count | None
+
+
+class NodeUsage(Record, frozen=True):
+    """What a node has in the store, and its quota."""
+
+    node: str
+    used_bytes: int
+    limit_bytes: int
+    #: whether an operator has set it
+    fixed: bool
+
+
+class StoreUsage(Record, frozen=True):
+    """The space for all quotas, what all nodes use, and the nodes that use most or have a fixed quota."""
+
+    pool_bytes: int
+    used_bytes: int
+    nodes: list[NodeUsage]
 
 
 class StoreSummary(Record, frozen=True):
@@ -440,6 +514,36 @@ DURABLE_TRIM: Final = Call(
 )
 DURABLE_PURGE: Final = Call(
     "durable_purge", Purge, Purged, answered_by="leader", timeout_s=15.0, repeatable=False, changes_mesh=True
+)
+DURABLE_QUOTA: Final = Call(
+    "durable_quota",
+    AskGeneration,
+    Quota,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_USAGE: Final = Call(
+    "durable_usage",
+    Nothing,
+    StoreUsage,
+    answered_by="leader",
+    timeout_s=15.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_SET_QUOTA: Final = Call(
+    "durable_set_quota",
+    SetQuota,
+    NodeUsage,
+    answered_by="leader",
+    timeout_s=15.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+DURABLE_KEEP: Final = Call(
+    "durable_keep", Keep, Retention, answered_by="leader", timeout_s=15.0, repeatable=True, changes_mesh=True
 )
 DURABLE_STORE: Final = Call(
     "durable_store",

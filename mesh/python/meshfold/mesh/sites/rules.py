@@ -2,38 +2,24 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from typing import Annotated, Final
 
 import msgspec
 
 from meshfold.core.errors import ConfigError, FrameRejected
+from meshfold.mesh.base.sizes import parse_size
 from meshfold.mesh.protocol.site_names import address_of
 from meshfold.mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN
 from meshfold.security.capability import check_pattern, pattern_covers
 
-__all__ = ("ORDINARY", "Budget", "Rules", "covered", "parse_size")
+__all__ = ("ORDINARY", "Budget", "Rules", "covered")
 
-_UNITS: Final = {"B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
 _PERIODS_S: Final = {"s": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
 #: The rank of routes without priority, if others have priority.
 ORDINARY: Final = 65_535
 INTERVAL_S_MIN: Final = 0.05
 INTERVAL_S_MAX: Final = 3600
-
-
-def parse_size(text: str) -> int:
-    """Return the bytes of a size such as `2GB`.
-
-    :raises ConfigError: if it is none
-    """
-    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?(\w+)", text)
-    if match is None or match[2] not in _UNITS:
-        raise ConfigError(
-            f"{text!r} is not a size", fix=f"write a number and one of {', '.join(_UNITS)}", item=text
-        )
-    return int(float(match[1]) * _UNITS[match[2]])
 
 
 def covered(patterns: Iterable[str], address: str) -> bool:

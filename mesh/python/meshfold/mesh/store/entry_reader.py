@@ -66,6 +66,7 @@ class StreamMessage(NamedTuple):
     headers: Mapping[str, str]
     #: messages that were stored behind it when it was sent
     left: int
+    headers_bytes: int = 0
 
     @property
     def anchor(self) -> Anchor:
@@ -116,7 +117,15 @@ class _Consumer:
                 self.delivered = number
                 self.size_bytes += len(message.data)
                 self.queue.append(
-                    StreamMessage(seq, time_ns, message.subject, message.data, message.headers, left)
+                    StreamMessage(
+                        seq,
+                        time_ns,
+                        message.subject,
+                        message.data,
+                        message.headers,
+                        left,
+                        message.headers_bytes,
+                    )
                 )
                 if self._windowed and not number % WINDOW_STEP:
                     self.queue.append(message.reply)

@@ -22,13 +22,24 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Declared
 from meshfold.mesh.store.entry import LABEL_HEADER, Label
 
-__all__ = ("NO_CONSUMER", "NO_MESSAGE", "JetStream", "not_enabled")
+__all__ = (
+    "NO_CONSUMER",
+    "NO_MESSAGE",
+    "NO_PLACEMENT",
+    "NO_STREAM",
+    "TOO_MANY_CONSUMERS",
+    "JetStream",
+    "not_enabled",
+)
 
 #: Error codes of the server.
 NOT_ENABLED: Final = (10039, 10076)
 NO_SPACE: Final = (10002, 10023, 10028, 10047, 10077)
 NO_MESSAGE: Final = (10037, 10043, 10057)
 NO_CONSUMER: Final = 10014
+NO_STREAM: Final = 10059
+NO_PLACEMENT: Final = 10005
+TOO_MANY_CONSUMERS: Final = 10026
 OTHER_STREAM: Final = 10060
 
 T = TypeVar("T")
@@ -66,9 +77,10 @@ def _error(code: int | None, description: str) -> MeshfoldError:
     if code in NO_SPACE or "insufficient storage" in description:
         return StoreUnavailable(
             f"the broker's store is full: {description}",
-            fix="give it more space, lower keep_bytes, or free the space of a route with `meshfold route purge`",
+            fix="give it more space, or free some with `meshfold route keep` or `meshfold route purge`",
             path="jetstream",
             because="full",
+            err_code=code,
         )
     return StoreUnavailable(
         f"JetStream refused: {description}", path="jetstream", because="unsure", err_code=code

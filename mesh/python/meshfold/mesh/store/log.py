@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Sequence
 from typing import Any, Final, Literal
 
@@ -28,6 +29,7 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.member.work_names import JOURNALS
 from meshfold.mesh.protocol.paging import ROUTES_MAX
 from meshfold.mesh.protocol.readers import READER_NOTE, NoteReader, ReaderOrder
 from meshfold.mesh.protocol.store import (
@@ -35,6 +37,7 @@ from meshfold.mesh.protocol.store import (
     DURABLE_DECLARE,
     DURABLE_FOLLOW,
     DURABLE_GENERATION,
+    DURABLE_QUOTA,
     DURABLE_ROUTES,
     DURABLE_STATE,
     DURABLE_TRIM,
@@ -55,6 +58,7 @@ from meshfold.mesh.protocol.store import (
 )
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.store.allowance import Allowance
 from meshfold.mesh.store.entry import EntryHeader, Origin, Sealable, events_in, fill_entries, pack
 from meshfold.mesh.store.entry_reader import RETRY_S, EntryReader
 from meshfold.mesh.store.follower import Follower, MeshBatches
@@ -79,6 +83,12 @@ LINK_BYTES_PER_S: Final = 1024 * 1024
 TIMEOUTS_MAX: Final = 12
 #: The voters are asked for the generation at most once in this time, however many routes there are.
 GENERATION_MS: Final = 2_000
+#: Declarations that are under way at once. The voters answer one after the other, so more would only time out.
+DECLARING_MAX: Final = 16
+#: What an entry takes in the stream besides its route's address and its data, at most.
+ENTRY_OVERHEAD_BYTES: Final = 384
+
+_log = logging.getLogger("meshfold.mesh")
 
 
 class DurableLog:
@@ -114,7 +124,11 @@ class DurableLog:
         self._declared: dict[str, tuple[Declare, Declared]] = {}
         self._generation = "", -GENERATION_MS
         self._asking = asyncio.Lock()
+        self._declaring = asyncio.Semaphore(DECLARING_MAX)
         self._timeouts = 0
+        self._allowance = Allowance(
+            me.name, lambda address: voters.ask(DURABLE_QUOTA, AskGeneration(address))
+        )
 
     @property
     def reachable(self) -> bool:
@@ -124,11 +138,11 @@ class DurableLog:
     async def declare(
         self, route: Route[Any], contract: str, retention: Retention, token: Token | None = None
     ) -> Declared:
-        """Tell the voters that this node stores a route, and reserve its space. The last declared retention holds.
+        """Tell the voters that this node stores a route, and how long it should be kept. That never shortens its retention.
 
         :raises GrantDenied: if this node holds no grant with OWN on the route
         :raises ConfigError: if the server has no JetStream
-        :raises StoreUnavailable: if it does not have the space
+        :raises StoreUnavailable: if it cannot create the stream
         :raises WiringError: if the route is stored with a contract or election that does not fit
         :raises SchemaMismatch: if its schema is not compatible with an earlier one of the same version
         :raises Fenced: if a writer has shown a newer token
@@ -148,7 +162,12 @@ class DurableLog:
         return await self._declare(query)
 
     async def _declare(self, query: Declare) -> Declared:
-        declared = await self._voters.ask(DURABLE_DECLARE, query)
+        async with self._declaring:
+            declared = await self._voters.ask(DURABLE_DECLARE, query)
+        if declared.quota is not None:
+            self._allowance.learn(declared.quota)
+        if query.route not in self._declared:
+            _warn_of_other_retention(query, declared)
         self._declared[query.route] = query, declared
         self._generation = declared.generation, self._me.clock.mono_ms()
         return declared
@@ -235,27 +254,37 @@ class DurableLog:
             self._policy_sync.request_keys()
             await asyncio.sleep(KEY_POLL_S)
 
+    async def require_room(self, route: Route[Any], sizes: Sequence[int]) -> None:
+        """Return if entries of these sizes fit into this node's quota together. Raises as `Allowance.require`."""
+        await self._allowance.require(route.address, sum(_stored_bytes(route, size) for size in sizes))
+
     async def store(
         self, route: Route[Any], data: bytes, events: int, declared: Declared, subject: str = ""
     ) -> tuple[int, bytes]:
         """Try once to store an entry with so many events. Return its number and digest.
 
         :raises GrantDenied: if this node does not own the route any more
-        :raises MeshfoldError: as `JetStream.request`
+        :raises MeshfoldError: as `JetStream.request` and `Allowance.require`
         """
         self._trust.require(Action.OWN, route)
+        size_bytes = _stored_bytes(route, len(data))
+        await self._allowance.require(route.address, size_bytes)
         timeout_s = min(ACK_S + len(data) * 2**self._timeouts / LINK_BYTES_PER_S, ACK_S_MAX)
         subject = subject or self._connection.subjects.route("s", route.addr)
         began = asyncio.get_running_loop().time()
+        seq = 0
+        self._allowance.begin(size_bytes)
         try:
-            stored = await self.jetstream.store(subject, data, events, declared, timeout_s)
+            seq, digest = await self.jetstream.store(subject, data, events, declared, timeout_s)
         except TransportTimeout:
             if asyncio.get_running_loop().time() - began >= ACK_S:
                 self._timeouts = min(self._timeouts + 1, TIMEOUTS_MAX)
             raise
+        finally:
+            self._allowance.end(size_bytes, seq)
         if asyncio.get_running_loop().time() - began < ACK_S / 2:
             self._timeouts = max(0, self._timeouts - 1)
-        return stored
+        return seq, digest
 
     async def store_patiently(
         self, route: Route[Any], frames: Sequence[bytes], declared: Declared, subject: str = ""
@@ -279,7 +308,7 @@ class DurableLog:
         :param origin: the producer of the events, if that is not this node
         :param token: a fencing token for the readers
         :raises StoreDamaged: once, if the broker has lost its stream; the next call writes to the new one
-        :raises StoreUnavailable: if the store is full
+        :raises StoreUnavailable: if the store is full, or this node is at its quota
         :raises GrantDenied: if this node does not own the route any more
         :raises TooLarge: if the batch has more than 64 MiB
         :raises WiringError: if the route was not declared, or the payload section is empty
@@ -288,7 +317,9 @@ class DurableLog:
         if not batch.payload:
             raise WiringError("a stored batch needs a payload section", item=route.text)
         stamp = await self.wait_for_stamp(route)
-        entries = fill_entries(self.seal(route, batch, stamp, EntryHeader(token, origin)))
+        entries = list(fill_entries(self.seal(route, batch, stamp, EntryHeader(token, origin))))
+        if len(entries) > 1:
+            await self.require_room(route, [sum(len(frame) + 4 for frame in frames) for frames in entries])
         try:
             numbers = [await self.store_patiently(route, frames, declared) for frames in entries]
         except StoreDamaged:
@@ -374,12 +405,14 @@ class DurableLog:
             if now_ms - self._generation[1] >= GENERATION_MS:
                 answer = await self._voters.ask(DURABLE_GENERATION, AskGeneration(route.address))
                 self._generation = answer.generation, now_ms
+                if answer.quota is not None:
+                    self._allowance.learn(answer.quota)
             return self._generation[0]
 
     async def trim(
         self, route: Route[Any], before_seq: int, generation: str | None = None, mark: int = 0
     ) -> bool:
-        """Remove the entries of a route before a number. Return False, and remove none, if the broker has lost data.
+        """Remove the entries of a `latest` route, journal or inbox before a number. Return False, and remove none, if the broker has lost data.
 
         :param generation: the one that the number is from; None takes that of the last declaration
         :param mark: see `RouteState.mark`
@@ -410,3 +443,19 @@ class DurableLog:
         if identity is not None:
             query = Acknowledge(route.address, incarnation, seq, level, snapshot)
             await self._requester.ask(identity, DURABLE_ACKNOWLEDGE, query)
+
+
+def _stored_bytes(route: Route[Any], size_bytes: int) -> int:
+    return ENTRY_OVERHEAD_BYTES + len(route.address) + size_bytes
+
+
+def _warn_of_other_retention(query: Declare, declared: Declared) -> None:
+    kept = declared.retention
+    differs = kept is not None and structs.astuple(kept) != structs.astuple(query.retention)
+    if kept is not None and differs and not query.route.startswith(JOURNALS):
+        _log.warning(
+            "%s is kept %s, and not %s; `meshfold route keep` changes that",
+            Address.parse(query.route).short,
+            kept.text,
+            query.retention.text,
+        )

@@ -153,7 +153,11 @@ class OutboxSender:
         )
 
     async def _store(self, rows: list[Row], declared: Declared) -> list[tuple[int, bytes]]:
-        stored = [await self._log.store(self._route, *entry, declared) for entry in _entries(rows)]
+        entries = _entries(rows)
+        if len(entries) > 1:
+            # Else each attempt at the quota would fill the room that has become free with the first part.
+            await self._log.require_room(self._route, [len(data) for data, _ in entries])
+        stored = [await self._log.store(self._route, *entry, declared) for entry in entries]
         self.entries += len(stored)
         return stored
 

@@ -104,6 +104,7 @@ class MessageReader(asyncio.BufferedProtocol):
     def _message(self, words: list[bytes], body: bytes) -> None:
         try:
             headers = _NO_HEADERS
+            size = 0
             if words[0] == b"HMSG" and (size := int(words.pop())):
                 if size > STORED_HEADERS_BYTES_MAX and words[-1].startswith(b"$JS.ACK."):
                     raise ValueError("headers that no entry has")
@@ -111,7 +112,7 @@ class MessageReader(asyncio.BufferedProtocol):
                 body = body[size:]
             sid = words[2]
             reply = words[3].decode() if len(words) > 3 else ""
-            message = Message(words[1].decode(), body, reply, headers)
+            message = Message(words[1].decode(), body, reply, headers, size)
         except (ValueError, IndexError) as error:
             self._malformed(f"malformed message dropped: {type(error).__name__}")
             if len(words) > 3 and words[3].startswith(b"$JS.ACK."):

@@ -30,6 +30,7 @@ from meshfold.ops.cli import (
     routes,
     service,
     status,
+    store,
     top,
     trace,
     ui,
@@ -73,6 +74,7 @@ app.add_typer(keys.app, name="key")
 app.add_typer(work.app, name="work")
 app.add_typer(queues.app, name="queue")
 app.add_typer(readers.app, name="reader")
+app.add_typer(store.app, name="store")
 app.add_typer(links.app, name="link")
 app.add_typer(audit, name="audit")
 app.add_typer(control.app, name="control")

@@ -86,7 +86,8 @@ def _rules(
     metadata_first: Metadata,
     blind: bool,
 ) -> Rules:
-    from meshfold.mesh.sites.rules import Budget, Rules, parse_size
+    from meshfold.mesh.base.sizes import parse_size
+    from meshfold.mesh.sites.rules import Budget, Rules
 
     return Rules(
         _patterns(route),

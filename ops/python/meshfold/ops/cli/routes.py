@@ -14,8 +14,10 @@ import msgspec
 import typer
 from meshfold.core import Action, Address, Route, Schema, event_document
 from meshfold.core.concurrency.tasks import all_of
-from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError
+from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError, WiringError
 from meshfold.core.model.event import queried_event
+from meshfold.mesh.base.durations import parse_duration
+from meshfold.mesh.base.sizes import parse_size
 from meshfold.mesh.protocol.call import Record
 from meshfold.mesh.protocol.flow_totals import (
     ACCOUNTING,
@@ -28,7 +30,16 @@ from meshfold.mesh.protocol.flow_totals import (
 )
 from meshfold.mesh.protocol.node_queries import LATEST, AskLatest, QueriedEvent
 from meshfold.mesh.protocol.route_rows import AskRows
-from meshfold.mesh.protocol.store import DURABLE_PURGE, Purge, Retention
+from meshfold.mesh.protocol.store import (
+    DURABLE_KEEP,
+    DURABLE_PURGE,
+    DURABLE_STATE,
+    AskState,
+    Keep,
+    Purge,
+    Retention,
+    WantedRetention,
+)
 from meshfold.ops.cli.ask_all import exit_code, unanswered
 from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.lookup.answers import require_answer
@@ -191,6 +202,60 @@ def show(call: Invocation, route: RouteText) -> None:
         msgspec.to_builtins(described) | msgspec.to_builtins(shown), lambda _: _route_lines(described, shown)
     )
     raise typer.Exit(exit_code(shown.silent))
+
+
+@app.command()
+@on_mesh
+def keep(
+    call: Invocation,
+    route: RouteText,
+    age: Annotated[
+        str | None, typer.Option("--for", help="the age of events, such as 2d, or `forever`")
+    ] = None,
+    size: Annotated[str | None, typer.Option("--bytes", help="their size, such as 64MiB")] = None,
+    events: Annotated[int | None, typer.Option("--events", min=0, help="their number; 0 is no limit")] = None,
+    unpin: Annotated[bool, typer.Option("--unpin", help="let `share` lengthen the retention again")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="confirm that events beyond the limits are lost")
+    ] = False,
+) -> None:
+    """Set the retention of a durable route, and pin it, so that no `share` changes it. Limits that you leave out stay.
+
+    This is the only way to shorten a retention.
+
+    Example: meshfold route keep edge/line/counts --for 2d --yes
+    """
+    address = Address.parse(route).text
+    limits: dict[str, float | None] = {}
+    if age is not None:
+        limits["age_s"] = None if age == "forever" else parse_duration(age, "--for")
+    if size is not None:
+        limits["size_bytes"] = parse_size(size)
+    if events is not None:
+        limits["events"] = events or None
+    if unpin == bool(limits):
+        raise ConfigError(
+            "what should be kept?", fix="give --for, --bytes or --events, or only --unpin", item=route
+        )
+
+    async def change(node: Node) -> Retention:
+        state = (await node.query(DURABLE_STATE, AskState(address))).state
+        if state is None:
+            raise WiringError(f"{route} is not a durable route", item=route)
+        try:
+            retention = msgspec.convert(msgspec.structs.asdict(state.retention) | limits, WantedRetention)
+        except msgspec.ValidationError as error:
+            raise ConfigError(f"this is no retention: {error}", item=route) from None
+        is_shorter = msgspec.structs.astuple(retention.longest(state.retention)) != msgspec.structs.astuple(
+            retention
+        )
+        if is_shorter and not yes:
+            raise ConfigError(
+                f"this can remove stored events of {route}", fix="confirm it with --yes", item="--yes"
+            )
+        return await node.query(DURABLE_KEEP, Keep(address, None if unpin else retention))
+
+    call.emit(call.run(change), lambda retention: [f"{route} is kept {retention.text}"])
 
 
 @app.command()

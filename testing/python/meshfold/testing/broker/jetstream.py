@@ -181,7 +181,8 @@ class JetStreamApi:
         stream = opened.stream
         if config.subjects != stream.config.subjects:
             raise unsupported("changing the subjects of a stream")
-        self._check_reservation(max(config.max_bytes, 0) - max(stream.config.max_bytes, 0))
+        # If the capacity has fallen below the reservations, even a lower one is refused.
+        self._check_reservation(max(0, max(config.max_bytes, 0) - max(stream.config.max_bytes, 0)))
         opened.check_writable(10069)
         stream.config = config
         return self._stream_info(b"", name)

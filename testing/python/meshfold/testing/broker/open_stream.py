@@ -22,6 +22,8 @@ from meshfold.testing.broker.subjects import is_literal, is_pattern, matches, ov
 __all__ = ("OpenStream",)
 
 HEADERS_BYTES_MAX: Final = 65_535
+#: Consumers of a stream that sets no limit.
+CONSUMERS_MAX: Final = 1000
 #: The headers by which a publisher tells a real server to do more than store its message.
 _INSTRUCTION: Final = re.compile(rb"\r\n(Nats-(?:Expected-Last|Incr|Batch|Schedul|Stream-Source)[\w-]*):")
 
@@ -122,6 +124,9 @@ class OpenStream:
         if existing := self.consumers.get(config.name):
             _check_unchanged(existing.config, config)
             return existing
+        limit = self.stream.config.max_consumers
+        if len(self.consumers) >= (limit if limit > 0 else CONSUMERS_MAX):
+            raise ApiError(400, 10026, "maximum consumers limit reached")
         try:
             consumer = Consumer(config, self.stream, self._router, partial(self.delete_consumer, config.name))
         except ValueError as error:

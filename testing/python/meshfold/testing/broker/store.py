@@ -34,6 +34,8 @@ class StreamConfig(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     #: -1 is no limit
     max_bytes: int = -1
     num_replicas: int = 1
+    #: -1 is the server's default
+    max_consumers: int = -1
 
     @property
     def patterns(self) -> list[bytes]:

@@ -6,6 +6,7 @@
 | `route/ADDRESS` | contract, retention and fencing token |
 | `usage/ADDRESS` | what the route has in the stream |
 | `writer/ADDRESS/TAG` | a node that declared it |
+| `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
 | `signer/KEY` | a voter that has signed attestations |
 | `revoked/ITEM` | when a link of a grant or a key was revoked |
 """
@@ -17,6 +18,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 
 from meshfold.consensus import RaftLog
+from meshfold.mesh.member.work_names import JOURNALS
 from meshfold.mesh.protocol.store import Anchor, Retention, Writer
 from meshfold.mesh.voter.credential_renewal import GRANTS, logged_grant
 from meshfold.mesh.voter.policy_store import POLICY_KEY
@@ -24,7 +26,7 @@ from meshfold.mesh.voter.store.usage import RouteUsage
 from meshfold.security import Grant, Identity, PolicyRecord
 from meshfold.security.grant_book import Policy
 
-__all__ = ("RouteRecord", "StoreCatalog", "StreamHead")
+__all__ = ("RouteRecord", "StoreCatalog", "StreamHead", "is_compacted")
 
 T = TypeVar("T")
 
@@ -60,6 +62,13 @@ class RouteRecord(msgspec.Struct, frozen=True):
     token: int = 0
     #: the descriptions of the schemas that it was declared with, the oldest first
     schemas: tuple[bytes, ...] = ()
+    #: whether an operator has set the retention, so that writers do not change it
+    pinned: bool = False
+
+
+def is_compacted(address: str, record: RouteRecord) -> bool:
+    """Whether a route holds a state, whose writer removes the entries that it has replaced."""
+    return record.contract == "latest" or address.startswith(JOURNALS)
 
 
 class StoreCatalog:
@@ -124,6 +133,14 @@ class StoreCatalog:
         """The writers of a route, by hex tag."""
         return self._all(f"writer/{address}/", Writer)
 
+    def capacity_bytes(self) -> int:
+        """What the broker could hold when that was measured last; 0 if it never was."""
+        return self._get("capacity", int) or 0
+
+    def fixed_quotas(self) -> dict[str, int]:
+        """The quotas that an operator has set, in bytes by node."""
+        return self._get("quotas", dict[str, int]) or {}
+
     def signers(self) -> set[bytes]:
         """The public keys of all voters that have signed attestations, also of former ones."""
         return set(self._all("signer/", bytes).values())
@@ -170,6 +187,14 @@ class StoreCatalog:
     async def put_writer(self, address: str, tag: bytes, writer: Writer) -> None:
         """Save a writer of a route."""
         await self._put(f"writer/{address}/{tag.hex()}", writer)
+
+    async def put_capacity(self, size_bytes: int) -> None:
+        """Save what the broker can hold."""
+        await self._put("capacity", size_bytes)
+
+    async def put_fixed_quotas(self, quotas: dict[str, int]) -> None:
+        """Save the quotas that an operator has set."""
+        await self._put("quotas", quotas)
 
     async def put_signer(self, node_pub: bytes) -> None:
         """Save that a voter signs attestations."""

@@ -11,7 +11,7 @@ import msgspec
 from meshfold.consensus import RaftLog, Token
 from meshfold.core import Address
 from meshfold.core.concurrency.scope import Scope, error_text
-from meshfold.core.errors import Fenced, FrameRejected, PayloadGone, TooLarge, WiringError, WouldBlock
+from meshfold.core.errors import Fenced, FrameRejected, PayloadGone, TooLarge, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import INDEX
 from meshfold.core.payloads.reference import Reference
@@ -25,7 +25,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import JOURNALS, TaskName
 from meshfold.mesh.protocol.call import Nothing
-from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX
+from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX, ROUTES_MAX
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.protocol.store import (
     DURABLE_CHECK,
@@ -70,10 +70,14 @@ from meshfold.mesh.protocol.store import (
     chunk_id,
 )
 from meshfold.mesh.rpc.responder import Handlers
-from meshfold.mesh.voter.store.catalog import RouteRecord, StoreCatalog
+from meshfold.mesh.voter.store.catalog import RouteRecord, StoreCatalog, is_compacted
 from meshfold.mesh.voter.store.consumer_check import ConsumerCheck
+from meshfold.mesh.voter.store.consumer_quotas import ConsumerQuotas
+from meshfold.mesh.voter.store.gauge import Gauge
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
+from meshfold.mesh.voter.store.limit_handlers import LimitHandlers
+from meshfold.mesh.voter.store.quotas import fair_share
 from meshfold.mesh.voter.store.readers import ReaderRecords
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.schemas import admit_schema, description_of
@@ -87,17 +91,13 @@ from meshfold.security.stored import Attestation
 
 __all__ = ("StoreHandlers",)
 
-#: Durable routes of a mesh, those that one node may add, and the writers of one.
-ROUTES_MAX: Final = 4096
-ROUTES_EACH_MAX: Final = 1024
+#: The writers of one route.
 WRITERS_MAX: Final = 4096
 #: A larger description of a schema is recorded by its name only.
 SCHEMA_BYTES_MAX: Final = 4096
 #: Grants that are recorded of a writer, and writers that a new reader is told at once.
 GRANTS_MAX: Final = 4
 WRITERS_TOLD_MAX: Final = 16
-#: Consumers that one voter keeps for one node.
-CONSUMERS_EACH_MAX: Final = 1024
 #: Messages that one search for an attestation reads.
 SEARCH_MAX: Final = 32
 
@@ -126,7 +126,9 @@ class StoreHandlers:
         )
         self._scrubber = Scrubber(me, connection, records.problems, self._keeper, self._stream)
         self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._stream)
-        self._consumers: dict[bytes, set[str]] = {}
+        self._consumers = ConsumerQuotas(self._stream)
+        self._gauge = Gauge(records.problems, self._catalog, self._keeper, self._stream)
+        LimitHandlers(trust.book, handlers, self._catalog, self._keeper, self._gauge, self._require)
         handlers.serve(DURABLE_DECLARE, self.declare)
         handlers.serve(DURABLE_FOLLOW, self.follow)
         handlers.serve(DURABLE_CHUNK, self.chunk)
@@ -153,6 +155,7 @@ class StoreHandlers:
         reading = scope.child("stream", on_failure=on_failure)
         reading.spawn("keeping durable routes", self._keeper.run())
         reading.spawn("checking stored entries", self._scrubber.run())
+        reading.spawn("measuring the store", self._gauge.run())
 
     def on_policy(self) -> None:
         """Note the time of new revocations."""
@@ -179,13 +182,14 @@ class StoreHandlers:
             known = ledger.routes.get(text)
             self._check_limits(sender, ledger, text)
             record = self._record(sender, query, known)
-            if known is None or known.retention.size_bytes != record.retention.size_bytes:
-                await self._reserve(ledger, ledger.routes | {text: record})
             await self._catalog.put_route(text, record)
             ledger.routes[text] = record
             await self._catalog.put_writer(text, sender.tag, self._writer(sender, address))
             return msgspec.structs.replace(
-                ledger.declared(text, sender.tag), schema_id=identity_of(query.schema)
+                ledger.declared(text, sender.tag),
+                schema_id=identity_of(query.schema),
+                retention=record.retention,
+                quota=ledger.quota(sender.name),
             )
 
     def _writer(self, identity: Identity, address: Address) -> Writer:
@@ -197,22 +201,17 @@ class StoreHandlers:
         ]
         return Writer(identity.raw, grants_about(owning, (address,))[:GRANTS_MAX])
 
-    async def _reserve(self, ledger: Ledger, routes: dict[str, RouteRecord]) -> None:
-        await self._stream.reserve(
-            ledger.head.stream, sum(stored.retention.size_bytes for stored in routes.values())
-        )
-
     def _check_limits(self, sender: Identity, ledger: Ledger, address: str) -> None:
         if address in ledger.routes:
             is_new = self._catalog.writer(address, sender.tag) is None
             full = is_new and len(self._catalog.writers(address)) >= WRITERS_MAX
         else:
             founded = sum(stored.founder == sender.tag for stored in ledger.routes.values())
-            full = len(ledger.routes) >= ROUTES_MAX or founded >= ROUTES_EACH_MAX
+            full = founded >= fair_share(ROUTES_MAX, len(ledger.routes) - founded)
         if full:
             raise TooLarge(
-                f"a mesh has at most {ROUTES_MAX} durable routes, {ROUTES_EACH_MAX} of one node,"
-                f" with {WRITERS_MAX} writers each",
+                f"a mesh has at most {ROUTES_MAX} durable routes, with {WRITERS_MAX} writers each,"
+                " and a node can add half of those that the others leave",
                 fix="use keys instead of routes, or remove unused ones with `meshfold route purge`",
                 item=address,
             )
@@ -228,9 +227,12 @@ class StoreHandlers:
         if len(msgspec.json.encode(schema)) > SCHEMA_BYTES_MAX:
             schema = {"name": str(schema["name"])[:200], "version": schema["version"]}
         secret, founder = (os.urandom(32), sender.tag) if known is None else (known.secret, known.founder)
+        retention = Retention(*msgspec.structs.astuple(query.retention))
+        if known is not None:
+            retention = known.retention if known.pinned else known.retention.longest(retention)
         return RouteRecord(
             query.contract,
-            Retention(*msgspec.structs.astuple(query.retention)),
+            retention,
             schema,
             query.secrecy,
             secret,
@@ -238,6 +240,7 @@ class StoreHandlers:
             token.election,
             token.number,
             schemas=schemas,
+            pinned=known is not None and known.pinned,
         )
 
     async def follow(self, sender: Identity, query: FollowRoutes) -> Following:
@@ -248,7 +251,7 @@ class StoreHandlers:
         if name is None:
             async with self._keeper.checked(None) as ledger:
                 name = ledger.head.stream
-        await self._admit_consumer(name, sender, query.inbox)
+        await self._consumers.admit(name, sender, query.inbox)
         since_ns = query.since_ns
         if since_ns is None:
             # The newest entry that was counted. The subject's last message could be a foreign one.
@@ -270,16 +273,6 @@ class StoreHandlers:
         }
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
         return Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:])
-
-    async def _admit_consumer(self, stream: str, sender: Identity, inbox: str) -> None:
-        names = self._consumers.setdefault(sender.tag, set())
-        if len(names) >= CONSUMERS_EACH_MAX:
-            names &= await self._stream.consumers(stream)
-        if len(names) >= CONSUMERS_EACH_MAX:
-            raise WouldBlock(
-                f"{sender.name} has {CONSUMERS_EACH_MAX} readers of durable routes", fix="close some"
-            )
-        names.add(self._stream.consumer_name(sender.tag, inbox))
 
     async def chunk(self, sender: Identity, query: FetchChunk) -> ChunkWriter:
         """Answer `durable_chunk` with the identity of the producer. The broker sends the chunk.
@@ -356,7 +349,8 @@ class StoreHandlers:
     async def generation(self, sender: Identity, query: AskGeneration) -> Generation:
         """Answer `durable_generation`."""
         self._require(sender, Action.META_READ, query.route)
-        return Generation((await self._keeper.ledger()).head.generation)
+        ledger = await self._keeper.ledger()
+        return Generation(ledger.head.generation, ledger.quota(sender.name))
 
     async def check(self, sender: Identity, query: CheckStream) -> Checked:
         """Answer `durable_check`. A link names its last entries, because the ledger misses only what it has counted."""
@@ -414,9 +408,18 @@ class StoreHandlers:
         return Proof("pending" if pending else "none")
 
     async def trim(self, sender: Identity, query: Trim) -> Trimmed:
-        """Answer `durable_trim`: an owner removes the older entries of its route."""
+        """Answer `durable_trim`: an owner removes the entries of a state that it has replaced.
+
+        :raises WiringError: if the route holds events, which only its retention removes
+        """
         address = self._require(sender, Action.OWN, query.route).text
         async with self._keeper.checked(address) as ledger:
+            if address in ledger.routes and not is_compacted(address, ledger.routes[address]):
+                raise WiringError(
+                    f"only its retention removes events of {query.route}",
+                    fix="see `meshfold route keep`",
+                    item=query.route,
+                )
             end = (await self._stream.info(ledger.head.stream)).state.last_seq + 1
             valid = (
                 address in ledger.routes
@@ -444,7 +447,6 @@ class StoreHandlers:
                     address.text, (await self._stream.info(ledger.head.stream)).state.last_seq + 1
                 )
                 await ledger.remove(address.text)
-                await self._reserve(ledger, ledger.routes)
         return Purged(address.short, state.events, state.size_bytes)
 
     def journals(self) -> list[str]:

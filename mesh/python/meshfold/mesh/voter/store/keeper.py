@@ -126,8 +126,7 @@ class StreamKeeper:
 
     async def _begin(self, name: str | None, last: StreamHead | None) -> StreamHead:
         """Begin a generation."""
-        reserved = sum(record.retention.size_bytes for record in self._catalog.routes().values())
-        name = name or await self._stream.create(reserved)
+        name = name or await self._stream.create()
         head = StreamHead(name, os.urandom(8).hex())
         if last is not None:
             cleaned_ns = min(max(last.cleaned_ns, last.counted.time_ns), self._me.clock.now_ms() * 10**6)

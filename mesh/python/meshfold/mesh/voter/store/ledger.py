@@ -1,6 +1,6 @@
 """`Ledger`: the leading voter's account of one generation of the stream. It counts, countersigns and removes messages.
 
-A message is counted only if its writer was entitled to store it. All others are foreign: they are removed, and push nothing out.
+A message is counted only if its writer was entitled to store it, and had room for it. All others are foreign: they are removed, and push nothing out.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.site_names import is_mirror
-from meshfold.mesh.protocol.store import Declared
+from meshfold.mesh.protocol.store import Declared, Quota
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.store.entry import LABEL_HEADER, Label, ticket_for
 from meshfold.mesh.store.entry_reader import StreamMessage
@@ -27,6 +27,7 @@ from meshfold.mesh.voter.store.catalog import StoreCatalog, StreamHead
 from meshfold.mesh.voter.store.foreign import ForeignMessages
 from meshfold.mesh.voter.store.held_entries import HeldEntries, Place
 from meshfold.mesh.voter.store.owners import Owners
+from meshfold.mesh.voter.store.quotas import Quotas
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.route_usages import RouteUsages
 from meshfold.mesh.voter.store.store_times import StoreTimes
@@ -97,6 +98,22 @@ class Ledger:
         """The usage of a route."""
         return self._usages.of(address)
 
+    @property
+    def quotas(self) -> Quotas:
+        """What each node uses, and may use."""
+        return self._usages.quotas
+
+    def quota(self, node: str) -> Quota:
+        """What a node needs to stay within its quota."""
+        quotas = self.quotas
+        return Quota(
+            self.head.generation,
+            self.counted.seq,
+            quotas.used[node],
+            quotas.limit_bytes(node),
+            quotas.credit_bytes,
+        )
+
     def declared(self, address: str, writer: bytes) -> Declared:
         """What a writer needs to store entries of a route."""
         return Declared(
@@ -125,19 +142,29 @@ class Ledger:
         if address not in self._addresses:
             self._addresses[address] = Address.parse(address)
         key = (self._addresses[address], label.writer)
-        if self._owners.owned(*key, self._times.stored_ms(message.time_ns)):
+        owned = self._owners.owned(*key, self._times.stored_ms(message.time_ns))
+        if owned and self._has_room(address, message, label):
             return self._accept(key, kind, message, label)
         was_accepted = (
             message.time_ns <= self.head.cleaned_ns or message.seq <= await self._attester.last_signed(key)
         )
         if address not in self.routes:
             return False  # It was purged meanwhile.
+        if was_accepted and owned:
+            # It may be confirmed, so it stays beyond any quota.
+            return self._accept(key, kind, message, label)
         if was_accepted:
             # It gets no new attestation, because only the broker says that it is the same message.
             return self._add(address, kind, message, label)
-        if kind == "s":
-            self._held.hold(key, message, label, self._place())
-        return kind == "s"
+        if owned or kind != "s":
+            return False
+        self._held.hold(key, message, label, self._place())
+        return True
+
+    def _has_room(self, address: str, message: StreamMessage, label: Label) -> bool:
+        """Whether a message is counted already, or its writer's quota admits it."""
+        node = self._usages.name_of(address, label.writer)
+        return message.seq <= self.usage(address).last_seq or self.quotas.admit(node, _size_of(message))
 
     def _label(self, message: StreamMessage, address: str) -> Label | None:
         """Return the label of a message, or None if no writer of the route has made one for it."""
@@ -165,9 +192,9 @@ class Ledger:
         usage.labels[sender] = label.run, label.number
         retention = self.routes[address].retention
         events = label.events if kind == "s" else None
-        usage.add(message.anchor, _size_of(message) + more_bytes, events, retention)
-        self._usages.unsaved.add(address)
-        self.urgent |= usage.size_bytes > retention.size_bytes * 9 // 8
+        payer = _attested_writer(message, label) if kind == "sc" else label.writer
+        self._usages.add(address, payer, message.anchor, _size_of(message) + more_bytes, events)
+        self.urgent |= usage.limited_bytes > retention.size_bytes * 9 // 8
         return True
 
     def _accept(self, key: tuple[Address, bytes], kind: str, message: StreamMessage, label: Label) -> bool:
@@ -241,6 +268,7 @@ class Ledger:
         info = await self._stream.info(name)
         if self.damaged or info.state.last_seq < counted.seq:
             return False
+        self.quotas.stream_limit_bytes = max(0, info.settings.max_bytes or 0)
         self._times.observe(info, asked_ms, self._clock.now_ms())
         self._times.reach(counted.seq)
         if not await self._has_entries(self._next_to_check() if address is None else [address]):
@@ -265,6 +293,15 @@ class Ledger:
 
 
 def _size_of(message: StreamMessage) -> int:
-    """The bytes that a message with a valid label takes in the stream."""
-    headers = sum(len(name) + len(value) + 4 for name, value in message.headers.items())
-    return MESSAGE_BYTES + len(message.subject) + headers + int(message.headers["Nats-Msg-Size"])
+    """The bytes that a message with a valid label takes in the stream. The header with its size is not stored."""
+    size = message.headers["Nats-Msg-Size"]
+    headers_bytes = message.headers_bytes - len(f"Nats-Msg-Size: {size}\r\n")
+    return MESSAGE_BYTES + len(message.subject.encode()) + headers_bytes + int(size)
+
+
+def _attested_writer(message: StreamMessage, label: Label) -> bytes:
+    """The writer whose entries an attestation names; its signer if the subject names none."""
+    try:
+        return bytes.fromhex(message.subject.split(".")[3][:16])
+    except ValueError:
+        return label.writer

@@ -1,7 +1,7 @@
 """`RouteUsages`: what each route has in the stream, and the removal of what exceeds its retention.
 
 Invariant: the stream has at least what the saved usages say. So a usage is saved before its messages are removed, and a stream
-that has less has lost data.
+that has less has lost data. The quotas are charged with the sum of all usages.
 """
 
 from __future__ import annotations
@@ -11,15 +11,20 @@ from collections.abc import Mapping
 from typing import Final
 
 from meshfold.core.concurrency.tasks import all_of
+from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.voter.store.catalog import RouteRecord, StoreCatalog, StreamHead
+from meshfold.mesh.voter.store.quotas import Quotas
 from meshfold.mesh.voter.store.stream import StoreStream
 from meshfold.mesh.voter.store.usage import RouteUsage
+from meshfold.security import Identity
 
 __all__ = ("RouteUsages",)
 
 #: Usages that are saved at once.
 AT_ONCE: Final = 64
+#: Writers whose names are remembered.
+NAMES_MAX: Final = 16_384
 
 
 class RouteUsages:
@@ -46,6 +51,11 @@ class RouteUsages:
         self.unsaved: set[str] = set()
         #: an earlier leader may have ended between saving and purging
         self._unpurged = set(routes)
+        self._names: dict[bytes, str] = {}
+        self.quotas = Quotas(catalog.capacity_bytes(), catalog.fixed_quotas())
+        for address in routes:
+            for node, size_bytes in self.of(address).charges.items():
+                self.quotas.charge(node, size_bytes)
 
     def of(self, address: str) -> RouteUsage:
         """The usage of a route."""
@@ -53,13 +63,33 @@ class RouteUsages:
             self._usages[address] = self._catalog.usage(address, self._head.generation)
         return self._usages[address]
 
+    def name_of(self, address: str, tag: bytes) -> str:
+        """The name of a writer of a route, under which it is charged."""
+        if tag not in self._names:
+            writer = self._catalog.writer(address, tag)
+            if writer is None:
+                return tag.hex()
+            if len(self._names) >= NAMES_MAX:
+                self._names.clear()
+            self._names[tag] = Identity.parse(writer.identity).name
+        return self._names[tag]
+
+    def add(self, address: str, tag: bytes, at: Anchor, size_bytes: int, events: int | None) -> None:
+        """Count a message of a route, and charge a writer for it. See `RouteUsage.add`."""
+        usage = self.of(address)
+        node = self.name_of(address, tag)
+        usage.add(at, size_bytes, events, self._routes[address].retention)
+        usage.charges[node] = usage.charges.get(node, 0) + size_bytes
+        self.quotas.charge(node, size_bytes)
+        self.unsaved.add(address)
+
     async def expire(self, addresses: set[str], now_ns: int) -> None:
         """Remove what is beyond the retention of these routes at a time."""
-        self._unpurged |= {
-            address
-            for address in addresses
-            if self.of(address).expire(self._routes[address].retention, now_ns)
-        }
+        for address in addresses:
+            usage = self.of(address)
+            if usage.expire(self._routes[address].retention, now_ns):
+                self.quotas.refund(usage.refund())
+                self._unpurged.add(address)
         for address in sorted(self._unpurged):
             await self._purge(address)
 
@@ -67,6 +97,7 @@ class RouteUsages:
         """Remove the messages of a route before a number."""
         usage = self.of(address)
         usage.trim(before_seq)
+        self.quotas.refund(usage.refund())
         usage.mark = max(usage.mark, mark)
         self._unpurged.add(address)
         await self._purge(address)
@@ -86,6 +117,7 @@ class RouteUsages:
 
     def forget(self, address: str) -> None:
         """Forget a route whose messages were removed."""
-        self._usages.pop(address, None)
+        if (usage := self._usages.pop(address, None)) is not None:
+            self.quotas.refund(usage.charges)
         self.unsaved.discard(address)
         self._unpurged.discard(address)

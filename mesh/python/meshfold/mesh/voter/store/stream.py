@@ -24,7 +24,14 @@ from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
-from meshfold.mesh.store.jetstream import NO_CONSUMER, NO_MESSAGE, JetStream, not_enabled
+from meshfold.mesh.store.jetstream import (
+    NO_CONSUMER,
+    NO_MESSAGE,
+    NO_STREAM,
+    TOO_MANY_CONSUMERS,
+    JetStream,
+    not_enabled,
+)
 
 __all__ = ("StoreStream", "StoredMessage", "StreamInfo")
 
@@ -40,8 +47,8 @@ UNACKNOWLEDGED_S: Final = 30
 REPLICAS: Final = 3
 #: A replica that was silent for so long is away.
 AWAY_NS: Final = 5 * 10**9
-#: Space beyond the routes' own, for what arrives before old entries are removed: a quarter, and this much.
-SPARE_BYTES: Final = 64 * 1024 * 1024
+#: Consumers of the stream. Without a number, the server allows 1,000.
+STREAM_CONSUMERS_MAX: Final = 32_768
 #: A cluster that does not answer a call for a reader within the first time counts as degraded for the second, in seconds.
 PROMPT_S: Final = 0.3
 DEGRADED_S: Final = 180.0
@@ -113,22 +120,13 @@ class _Settings(msgspec.Struct):
     max_bytes: int | None = None
 
 
-class StreamInfo(msgspec.Struct):
+class StreamInfo(msgspec.Struct, kw_only=True):
     """The configuration and state of the stream."""
 
-    #: complete, because an update has to repeat the settings that an operator has made
-    config: dict[str, object]
+    settings: _Settings = msgspec.field(name="config")
     state: _State
     ts: str
     cluster: _Cluster | None = None
-
-    @property
-    def settings(self) -> _Settings:
-        """What is used of the configuration."""
-        try:
-            return msgspec.convert(self.config, _Settings)
-        except msgspec.ValidationError as error:
-            raise _malformed(error) from None
 
     @property
     def replicas_away(self) -> list[str]:
@@ -234,30 +232,51 @@ class StoreStream:
         answer = await self._call("STREAM.NAMES", _Answer, subject=self._connection.subjects.every("s"))
         return answer.streams[0] if answer.streams else None
 
-    async def create(self, reserved_bytes: int) -> str:
-        """Create the stream with space for routes of this size in all, and return its name."""
+    async def create(self) -> str:
+        """Create the stream, and return its name. It reserves no space."""
         name = f"MF_{os.urandom(8).hex().upper()}"
-        await self._call(
-            f"STREAM.CREATE.{name}",
-            _Answer,
-            name=name,
-            description=f"durable routes of the mesh {self._me.context.mesh}",
-            subjects=self._subjects,
-            storage="file",
-            discard="new",
-            max_bytes=_with_spare(reserved_bytes),
-            num_replicas=REPLICAS if self._connection.transport.server.get("cluster") else 1,
-        )
+        config = {
+            "name": name,
+            "description": f"durable routes of the mesh {self._me.context.mesh}",
+            "subjects": self._subjects,
+            "storage": "file",
+            "discard": "new",
+            "num_replicas": REPLICAS if self._connection.transport.server.get("cluster") else 1,
+        }
+        try:
+            await self._call(f"STREAM.CREATE.{name}", _Answer, **config, max_consumers=STREAM_CONSUMERS_MAX)
+        except StoreUnavailable as error:
+            if error.fields.get("err_code") != TOO_MANY_CONSUMERS:
+                raise
+            # The account has a lower limit, which then holds.
+            await self._call(f"STREAM.CREATE.{name}", _Answer, **config)
         return name
 
-    async def reserve(self, name: str, reserved_bytes: int) -> None:
-        """Set the space for all routes. The server refuses more than it has."""
-        info = await self.info(name)
-        # With less than it holds, the server would remove the oldest messages of any route.
-        size = max(_with_spare(reserved_bytes), info.state.size_bytes + SPARE_BYTES)
-        config = info.config | {"max_bytes": size}
-        if config != info.config:
-            await self._call(f"STREAM.UPDATE.{name}", _Answer, **config)
+    @property
+    def _probe(self) -> str:
+        return f"PROBE_{self._me.context.cluster.hex().upper()}"
+
+    async def create_probe(self, size_bytes: int, replicas: int) -> None:
+        """Create an empty stream that reserves so much. The server refuses more than it has, with `because` `full`."""
+        await self._call(
+            f"STREAM.CREATE.{self._probe}",
+            _Answer,
+            name=self._probe,
+            description=f"the mesh {self._me.context.mesh} measures the free space; this can be deleted",
+            subjects=[self._probe],
+            storage="file",
+            discard="new",
+            max_bytes=size_bytes,
+            num_replicas=replicas,
+        )
+
+    async def delete_probe(self) -> None:
+        """Remove that stream, if it is there."""
+        try:
+            await self._call(f"STREAM.DELETE.{self._probe}", _Answer)
+        except StoreUnavailable as error:
+            if error.fields.get("err_code") != NO_STREAM:
+                raise
 
     async def info(self, name: str) -> StreamInfo:
         """Return the configuration and the state."""
@@ -392,7 +411,3 @@ class StoreStream:
             if names.issuperset(page):
                 return names | self._direct if self._degraded else names
             names.update(page)
-
-
-def _with_spare(reserved_bytes: int) -> int:
-    return reserved_bytes + reserved_bytes // 4 + SPARE_BYTES

@@ -28,6 +28,8 @@ class _Span(msgspec.Struct, array_like=True):
     events: int = 0
     size_bytes: int = 0
     closed: bool = False
+    #: it was counted under a larger size limit, so it may be most of the present one
+    coarse: bool = False
 
 
 class RouteUsage(msgspec.Struct):
@@ -49,6 +51,8 @@ class RouteUsage(msgspec.Struct):
     labels: dict[bytes, tuple[int, int]] = {}
     #: see `RouteState.mark`; the next generation begins with it
     mark: int = 0
+    #: `size_bytes` by the name of the writer. Removed bytes are taken from all in proportion, so that the record stays small
+    charges: dict[str, int] = {}
 
     @property
     def events(self) -> int:
@@ -59,6 +63,30 @@ class RouteUsage(msgspec.Struct):
     def entries(self) -> int:
         """The entries that the stream must have at least."""
         return sum(span.entries for span in self.spans)
+
+    @property
+    def limited_bytes(self) -> int:
+        """What counts against the size limit. A coarse span stays until the later ones fill that."""
+        return self.size_bytes - (self.spans[0].size_bytes if self.spans and self.spans[0].coarse else 0)
+
+    def mark_coarse(self) -> None:
+        """Call it before the size limit is lowered."""
+        for span in self.spans:
+            span.closed = True
+            span.coarse = True
+
+    def refund(self) -> dict[str, int]:
+        """Lower the charges by what was removed since the last call. Return how much each writer gets back."""
+        charged_bytes = sum(self.charges.values())
+        removed_bytes = charged_bytes - self.size_bytes
+        refunds: dict[str, int] = {}
+        for writer, size_bytes in self.charges.items():
+            refunds[writer] = removed_bytes * size_bytes // charged_bytes
+            removed_bytes -= refunds[writer]
+            charged_bytes -= size_bytes
+        left = ((writer, size_bytes - refunds[writer]) for writer, size_bytes in self.charges.items())
+        self.charges = {writer: size_bytes for writer, size_bytes in left if size_bytes}
+        return refunds
 
     def add(self, at: Anchor, size_bytes: int, events: int | None, retention: Retention) -> None:
         """Count a message. `events` is None for an attestation."""
@@ -81,7 +109,7 @@ class RouteUsage(msgspec.Struct):
         """Raise the floor above the spans that are beyond the retention. Return whether there were any."""
         before = self.floor_seq
         while self.spans and (
-            self.size_bytes > retention.size_bytes
+            self.limited_bytes > retention.size_bytes
             or (retention.events is not None and self.events - self.spans[0].events >= retention.events)
             or (retention.age_s is not None and now_ns - self.spans[0].last_ns > retention.age_s * 1e9)
         ):
