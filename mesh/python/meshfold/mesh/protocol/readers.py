@@ -30,6 +30,7 @@ __all__ = (
     "ListReaders",
     "NameReader",
     "NoteReader",
+    "NotedProgress",
     "PendingOrder",
     "ReaderOrder",
     "ReaderPage",
@@ -71,12 +72,16 @@ class ReaderOrder(Record, frozen=True):
     event: _Short = ""
 
 
+class NotedProgress(ReaderProgress, frozen=True, forbid_unknown_fields=True):
+    """The progress that a reader reports. A field that the voters do not know is refused."""
+
+
 class NoteReader(ChangeRequest, frozen=True):
     """The query `reader_note`: the sender has a reader with this name."""
 
     route: str
     name: _Name
-    progress: ReaderProgress
+    progress: NotedProgress
 
 
 class PendingOrder(Record, frozen=True):

@@ -30,7 +30,7 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.model.ids import parse_event_id
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.this_node import ThisNode
-from meshfold.mesh.protocol.readers import NoteReader, ReaderOrder, ReaderProgress
+from meshfold.mesh.protocol.readers import NotedProgress, NoteReader, ReaderOrder
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store.acknowledger import Acknowledger
 from meshfold.mesh.store.crash_guard import STRIKES_MAX, CrashGuard
@@ -361,7 +361,7 @@ class Cursor:
         """Return what the voters and commands are told: the progress that is on the disk."""
         saved = self._saved or self._begun
         passed = saved.position.finished(self.route)
-        progress = ReaderProgress(
+        progress = NotedProgress(
             contract=self.options.contract,
             generation="" if passed is None else passed.generation,
             passed=None if passed is None else passed.events,
