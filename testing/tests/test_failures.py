@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import meshfold as mf
 import pytest
@@ -55,6 +57,37 @@ def test_an_error_that_nobody_handles_fails_the_test(what: str) -> None:
         simulate(test, seed=5)
     assert "had the seed 5" in raised.value.__notes__[0]
     assert "sensor       starts" in raised.value.__notes__[0]
+
+
+def test_a_task_that_has_died_fails_the_test_although_its_node_is_killed_later() -> None:
+    async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:
+        task = asyncio.get_running_loop().create_task(broken_task())
+        await stop.wait()
+        task.cancel()
+
+    async def test(mesh: SimulatedMesh) -> None:
+        mesh.kill(await mesh.start(sensor_app))
+
+    with pytest.raises(MeshFailed, match="the task broken_task has died"):
+        simulate(test)
+
+
+GLOBAL_LOCK = threading.Lock()
+GLOBAL_POOL = ThreadPoolExecutor(2)
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_global_lock_and_a_global_pool_take_turns(seed: int) -> None:
+    def work() -> tuple[int, str]:
+        with GLOBAL_LOCK:
+            time.sleep(0.1)
+        return time.gmtime().tm_year, time.strftime("%Y %m", time.gmtime())
+
+    async def test(mesh: SimulatedMesh) -> object:
+        loop = asyncio.get_running_loop()
+        return await asyncio.gather(*(loop.run_in_executor(GLOBAL_POOL, work) for _ in range(2)))
+
+    assert simulate(test, seed=seed) == [(2030, "2030 01")] * 2
 
 
 def test_a_task_that_has_died_fails_the_test_although_the_app_still_holds_it() -> None:

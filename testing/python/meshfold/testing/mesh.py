@@ -383,7 +383,7 @@ class SimulatedMesh:
         return Fault(self.timeline, f"{program.machine.name} paused", program.process.resume)
 
     def fill_disk(self, who: Who) -> Fault:
-        """Fill the disk of a machine: changes of SQLite, `os.write` and `os.fsync` fail there.
+        """Fill the disk of a machine: `os.write`, `os.fsync`, and changes by SQLite connections that were opened there fail.
 
         A broker that has met a full disk stores nothing more until it is restarted, as the real one.
         """

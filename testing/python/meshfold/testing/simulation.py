@@ -122,12 +122,11 @@ class Simulation:
             self.timeline.add_failure(who, text)
 
     async def report_dead_tasks(self) -> None:
-        """Add a failure for each task of a living process that has ended with an error which nobody has asked for."""
+        """Add a failure for each task that has ended with an error which nobody has asked for."""
         # Its owner may be about to.
         await asyncio.sleep(END_MOMENT_S)
         for loop in self._loops():
-            if loop.process.is_running:
-                loop.report_dead_tasks()
+            loop.report_dead_tasks()
 
     def close(self) -> None:
         """End all processes, and remove their folders. Idempotent.

@@ -185,7 +185,7 @@ class ClockCheck:
                 other.name,
                 "",
                 f"the clock of {other.name} is {offset_text(-other.offset_ms)} that of {self._name}: set it, best by NTP;"
-                " until then what it publishes is refused",
+                " until then its live events are refused",
             )
             for other in self._differing.values()
         ]
@@ -199,4 +199,4 @@ class ClockCheck:
             "the other nodes'" if not self._others else "the other voters'" if self._votes else "the voters'"
         )
         text = f"the clock of {self._name} is {offset_text(offset_ms)} {whose}: set it, best by NTP"
-        return f"{text}; until then what it publishes is refused" if abs(offset_ms) > CLOCK_MS_MAX else text
+        return f"{text}; until then its live events are refused" if abs(offset_ms) > CLOCK_MS_MAX else text

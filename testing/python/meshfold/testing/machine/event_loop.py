@@ -16,6 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final, Self
 
+import meshfold
+import nats
 from meshfold.testing.machine.process import Process
 from meshfold.testing.machine.scheduler import Runner, Sleeper, Timer, current, nanoseconds
 
@@ -23,6 +25,8 @@ __all__ = ("EventLoop",)
 
 #: Threads for `asyncio.to_thread`. The default depends on the machine.
 THREADS: Final = 16
+#: The folders of the code that Meshfold runs in its own tasks.
+_LIBRARIES: Final = (*meshfold.__path__, *nats.__path__, *asyncio.__path__)
 _NOT_SIMULATED: Final = (
     "a simulated event loop has only plain TCP; for TLS, real sockets or processes use a LocalMesh"
 )
@@ -162,9 +166,17 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
     def report_dead_tasks(self) -> None:
         """Report the tasks whose error nobody has asked for. asyncio would do so only when they are garbage."""
         for task in list(self.tasks.values()):
-            if getattr(task, "_log_traceback", False):
+            if getattr(task, "_log_traceback", False) and not self._was_about_to_ask(task):
                 message = f"the task {task.get_coro().__qualname__} has died"  # type: ignore[union-attr]
                 self.default_exception_handler({"message": message, "exception": task.exception()})
+
+    def _was_about_to_ask(self, task: asyncio.Task[Any]) -> bool:
+        """Whether a kill or a pause may have come between the end of a task and its owner. Meshfold owns all of its tasks."""
+        if self.process.is_running:
+            return False
+        code = getattr(task.get_coro(), "cr_code", None)
+        is_awaited = any(task in (getattr(handle, "_args", None) or ()) for handle in self._handles)
+        return is_awaited or code is None or code.co_filename.startswith(_LIBRARIES)
 
     # Time and callbacks
 

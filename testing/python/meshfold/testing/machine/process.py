@@ -87,6 +87,8 @@ class Process:
         self.at_exit: dict[object, Callable[[], object]] = {}
         #: its `stdout` and `stderr`, unless they are those of the real process
         self.streams: dict[str, TextIO] = {}
+        #: its copies of the pools of threads that it has not made
+        self.thread_pools: dict[object, object] = {}
         self._pauses = 0
 
     def fail(self, text: str) -> None:

@@ -6,6 +6,7 @@ functions that ask which process is calling. Threads outside the simulation stil
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import contextlib
 import ctypes
@@ -22,7 +23,8 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Generator
-from datetime import datetime, tzinfo
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, tzinfo
 from functools import partial
 from typing import Any, Final
 
@@ -40,6 +42,9 @@ __all__ = ("simulated_system",)
 PROCESS_ID: Final = 4242
 #: Modules that keep the real functions. Keys have to notice a real fork.
 _UNCHANGED: Final = ("_thread", "_queue", "_signal", "posix", fork.__name__)
+#: Packages whose global locks stay real, because they are held only for a moment, also by threads outside the simulation.
+_OWN_LOCKS: Final = {*sys.stdlib_module_names, "meshfold"}
+_REAL_STRFTIME: Final = time.strftime
 
 
 def _monotonic(process: Process) -> float:
@@ -52,6 +57,14 @@ def _monotonic_ns(process: Process) -> int:
 
 def _clock_ns(process: Process, clock: int) -> int:
     return process.machine.wall_ns() if clock == time.CLOCK_REALTIME else process.scheduler.now_ns
+
+
+def _at_present(convert: Callable[[float], Any], process: Process, seconds: float | None = None) -> Any:
+    return convert(process.machine.wall_ns() / 1e9 if seconds is None else seconds)
+
+
+def _format_time(process: Process, form: str, when: Any = None) -> str:
+    return _REAL_STRFTIME(form, time.localtime() if when is None else when)
 
 
 def _sleep(process: Process, seconds: float) -> None:
@@ -82,6 +95,10 @@ _FUNCTIONS: Final[dict[Any, Callable[..., Any]]] = {
     time.perf_counter_ns: _monotonic_ns,
     time.clock_gettime: lambda process, clock: _clock_ns(process, clock) / 1e9,
     time.clock_gettime_ns: _clock_ns,
+    time.gmtime: partial(_at_present, time.gmtime),
+    time.localtime: partial(_at_present, time.localtime),
+    time.ctime: partial(_at_present, time.ctime),
+    time.strftime: _format_time,
     time.sleep: _sleep,
     os.urandom: lambda process, size: process.random.randbytes(size),
     os.getpid: lambda process: PROCESS_ID,
@@ -137,7 +154,9 @@ _STAND_INS: Final[list[tuple[Any, Any]]] = [
 _METHODS: Final[list[tuple[type, str, Any]]] = [
     (threading.Thread, "start", threads.start_thread),
     (threading.Thread, "join", threads.join_thread),
+    (ThreadPoolExecutor, "submit", threads.submit_to_pool),
     _class_method(datetime, "now", _now),
+    _class_method(datetime, "utcnow", lambda process, kind: _now(process, kind, UTC).replace(tzinfo=None)),
     _class_method(Ed25519PrivateKey, "generate", _new_key),
     _class_method(X25519PrivateKey, "generate", _new_key),
 ]
@@ -169,6 +188,8 @@ class _Names:
             if id(value) in self._pairs:
                 real, stand_in = self._pairs[id(value)]
                 self._places.append((names, name, real if value is stand_in else value, stand_in))
+            elif type(value) is _thread.LockType and module_name.partition(".")[0] not in _OWN_LOCKS:
+                self._places.append((names, name, value, threads.Lock.around(value)))
 
 
 _NAMES: Final = _Names()

@@ -12,18 +12,20 @@ import threading
 import traceback
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, Generic, TypeVar
 
 from meshfold.testing.machine.process import Process
 from meshfold.testing.machine.scheduler import Ended, Sleeper, current, outside
 
-__all__ = ("Lock", "SimpleQueue", "Waiters", "join_thread", "start_program", "start_thread")
+__all__ = ("Lock", "SimpleQueue", "Waiters", "join_thread", "start_program", "start_thread", "submit_to_pool")
 
 T = TypeVar("T")
 
 _REAL: Final[dict[str, Any]] = {
     "start": threading.Thread.start,
     "join": threading.Thread.join,
+    "submit": ThreadPoolExecutor.submit,
     "queue": queue.SimpleQueue,
 }
 
@@ -74,6 +76,14 @@ class Lock:
     def __init__(self) -> None:
         self._lock = _thread.allocate_lock()
         self._waiters: Waiters | None = None
+
+    @classmethod
+    def around(cls, real: _thread.LockType) -> Lock:
+        """Return a stand-in for a lock that was made before the simulation."""
+        lock = object.__new__(cls)
+        lock._lock = real
+        lock._waiters = None
+        return lock
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         """Take the lock. Others run while this thread waits for it."""
@@ -193,6 +203,26 @@ def join_thread(thread: threading.Thread, timeout: float | None = None) -> None:
         _REAL["join"](thread, timeout)
     elif life.joiners.wait_until(lambda: life.has_ended, timeout):
         outside(lambda: _REAL["join"](thread))
+
+
+def submit_to_pool(pool: Any, work: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
+    """`ThreadPoolExecutor.submit`. A process uses a copy of a pool whose threads are real, or have ended with another process."""
+    process = current.process
+    if process is not None and not pool._shutdown and not _takes_turns(pool, process):
+        if pool not in process.thread_pools:
+            process.thread_pools[pool] = ThreadPoolExecutor(
+                pool._max_workers, pool._thread_name_prefix, pool._initializer, pool._initargs
+            )
+        pool = process.thread_pools[pool]
+    future: Future[T] = _REAL["submit"](pool, work, *arguments, **options)
+    return future
+
+
+def _takes_turns(pool: Any, caller: Process) -> bool:
+    if not isinstance(pool._work_queue, SimpleQueue):
+        return False
+    first_caller: Process = vars(pool).setdefault("simulated_process", caller)
+    return first_caller.is_alive
 
 
 def start_program(process: Process, main: Callable[[], object]) -> None:
