@@ -126,6 +126,9 @@ class TaskInputs:
             in_hand = self._in_hand = _InHand(batch, anchor, deque())
             in_hand.pieces.extend(piece for piece in await self._pieces(batch) if piece.size)
             self._pass(in_hand, self._graph.head.begun.get(in_hand.name, 0))
+        return self._next_piece()
+
+    def _next_piece(self) -> Piece | None:
         return None if self._in_hand is None else self._in_hand.pieces[0]
 
     def done(self, count: int) -> None:
