@@ -18,7 +18,7 @@ import pytest
 from meshfold.core import Graph
 from meshfold.core.actors import Actor, ByteStream, In, Network, Out, Tick, actor, template
 from meshfold.core.actors.spec import Crossing
-from meshfold.core.errors import GrantDenied, SchemaMismatch, WiringError, WouldBlock
+from meshfold.core.errors import GrantDenied, WiringError, WouldBlock
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh import Node, NodePlacement
 from meshfold.mesh.node.local import LocalMesh
@@ -317,7 +317,7 @@ def test_without_a_grant_nothing_is_installed(nodes: Nodes) -> None:
 
 
 @pytest.mark.covers("R45")
-def test_a_node_with_another_schema_refuses_the_connection(nodes: Nodes) -> None:
+def test_a_node_with_another_schema_keeps_the_events_as_dead_letters(nodes: Nodes) -> None:
     @actor
     def text(in_: str) -> str:
         return in_
@@ -330,10 +330,7 @@ def test_a_node_with_another_schema_refuses_the_connection(nodes: Nodes) -> None
         old.nets[0].start()
         new.nets[1].start()
         old.publish("a.in", 1)
-        (bridge,) = new.placements[1].bridges
-        eventually(lambda: bridge.state == "failed")
-        with pytest.raises(SchemaMismatch):
-            bridge.ready().result()
+        eventually(lambda: "has dead letters" in str(nodes[1].report().result().problems))
         assert found == []
 
 

@@ -14,7 +14,7 @@ from meshfold.testing import SimulatedMesh, simulate
 from testing.tests.life.actions.table import Action
 from testing.tests.life.model.history import Crash
 from testing.tests.life.model.judge import judge
-from testing.tests.life.model.recovery import REPETITIONS
+from testing.tests.life.model.recovery import REPETITIONS, growing
 from testing.tests.life.model.violation import Violation
 from testing.tests.life.plan import Plan
 from testing.tests.life.plant import Plant, Stuck, voters_of
@@ -23,6 +23,8 @@ from testing.tests.life.plant import Plant, Stuck, voters_of
 OVERLAP_S: Final = 4.0
 #: Seconds between two measures of a quiet plant.
 QUIET_S: Final = 1.0
+#: The last commits follow the last event by some seconds. So a file that grows is measured up to so many times.
+QUIET_MEASURES: Final = 12
 #: The error that the plant's own handlers raise on purpose.
 OWN_ERROR: Final = "the database is down"
 
@@ -89,9 +91,11 @@ async def _play(plan: Plan, plant: Plant) -> None:
     for sensor in plant.history.sensors.values():
         sensor.end = min(sensor.end, plant.mesh.elapsed_s)
     await plant.catch_up()
-    for repetition in range(REPETITIONS + 1):
+    for repetition in range(QUIET_MEASURES):
         await plant.mesh.advance(QUIET_S if repetition else 0)
         await plant.measure("quiet seconds", quiet=True)
+        if repetition >= REPETITIONS and not growing(plant.history.sizes["quiet seconds"]):
+            break
     await plant.recover()
 
 

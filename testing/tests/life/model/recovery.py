@@ -21,12 +21,16 @@ def check_recovery(history: History) -> Iterator[Violation]:
                 "not working again", part, f"since the last trouble ended at {history.calm_since:.0f} s"
             )
     for repeated, measures in history.sizes.items():
-        if len(measures) <= REPETITIONS:
-            continue
-        for name in measures[-1]:
-            sizes = [measure.get(name, 0) for measure in measures[-REPETITIONS - 1 :]]
-            if all(before < after for before, after in pairwise(sizes)):
-                yield Violation("keeps growing", name, f"{sizes} with {repeated}")
+        for name, sizes in growing(measures).items():
+            yield Violation("keeps growing", name, f"{sizes} with {repeated}")
+
+
+def growing(measures: list[dict[str, int]]) -> dict[str, list[int]]:
+    """Return the last sizes of all that keeps growing."""
+    if len(measures) <= REPETITIONS:
+        return {}
+    last = {name: [measure.get(name, 0) for measure in measures[-REPETITIONS - 1 :]] for name in measures[-1]}
+    return {name: sizes for name, sizes in last.items() if all(a < b for a, b in pairwise(sizes))}
 
 
 def behind(history: History) -> list[str]:
