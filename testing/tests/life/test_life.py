@@ -19,7 +19,7 @@ ROOT: Final = Path(__file__).parents[3]
 #: With the known failures, these take about three minutes of one core.
 QUICK_SEEDS: Final = range(1, 4)
 SLOW_SEEDS: Final = range(4, 19)
-REPEATED_SEEDS: Final = "4..6"
+REPEATED_SEEDS: Final = "6..8"
 
 
 def check(life: Life) -> None:
