@@ -33,8 +33,8 @@ COMMANDS: dict[bytes, object] = {
     b"PING\r\n": b"PING\r\n",
     b"MSG a 1 0\r\n\r\n": (b"1", Message("a", b"")),
     b"MSG a\x0b7 2 r 8\r\n\r\nPING\r\n\r\n": (b"2", Message("a\x0b7", b"\r\nPING\r\n", "r")),
-    b"HMSG a 3  16 16\r\nNATS/1.0 503\r\n\r\n\r\n": (b"3", Message("a", b"", "", {"Status": "503"})),
-    b"HMSG a 4 r 20 21\r\nNATS/1.0\r\nK: a:b\r\n\r\nx\r\n": (b"4", Message("a", b"x", "r", {"K": "a:b"})),
+    b"HMSG a 3  16 16\r\nNATS/1.0 503\r\n\r\n\r\n": (b"3", Message("a", b"", "", {"Status": "503"}, 16)),
+    b"HMSG a 4 r 20 21\r\nNATS/1.0\r\nK: a:b\r\n\r\nx\r\n": (b"4", Message("a", b"x", "r", {"K": "a:b"}, 20)),
     b"MSG \xff 1 1\r\nx\r\n": "malformed",
     b"HMSG a 1 1 2\r\nNx\r\n": "malformed",
 }
