@@ -87,10 +87,10 @@ async def fill_disk(plant: Plant, dice: Random) -> None:
 
 async def set_clock(plant: Plant, dice: Random) -> None:
     name = dice.choice(plant.apps)
-    with (
-        plant.trouble("wrong clock", shows=name),
-        plant.mesh.set_clock(name, dice.choice(("-2d", "-10m", "+30s", "+1h"))),
-    ):
+    error = dice.choice(("-2d", "-10m", "+30s", "+1h"))
+    # An error that has nothing refused is found only by the comparison of each minute.
+    shows = None if error == "+30s" else name
+    with plant.trouble("wrong clock", shows=shows), plant.mesh.set_clock(name, error):
         await a_while(plant, dice)
 
 

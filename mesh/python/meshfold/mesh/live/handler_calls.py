@@ -222,10 +222,11 @@ class HandlerCalls(Generic[T]):
     def _watch(self) -> None:
         self._is_watched = bool(self._running)
         oldest = next(iter(self._running.items()), None)
-        if oldest is not None and self._scope.loop.time() - oldest[1] >= STALLED_S:
+        left_s = STALLED_S if oldest is None else oldest[1] + STALLED_S - self._scope.loop.time()
+        if oldest is not None and left_s <= 0:
             what = f"{self._what} has not returned for {STALLED_S:g} s with the event {oldest[0].event.id}"
             self._scope.report("stalled", f"{what}: find out what it waits for")
         else:
             self._scope.clear("stalled")
         if self._is_watched:
-            self._scope.call_later(STALLED_S / 4, self._watch)
+            self._scope.call_later(left_s if 0 < left_s < STALLED_S / 4 else STALLED_S / 4, self._watch)
