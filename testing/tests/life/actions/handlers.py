@@ -41,11 +41,12 @@ async def _database_is_down(plant: Plant, dice: Random) -> None:
 
 
 async def handler_raises(plant: Plant, dice: Random) -> None:
-    await _database_is_down(plant, dice)
+    async with plant.claim("database"):
+        await _database_is_down(plant, dice)
 
 
 async def handler_raises_until_restart(plant: Plant, dice: Random) -> None:
-    await _database_is_down(plant, dice)
+    await handler_raises(plant, dice)
     await plant.restart(OFFICE, kill=dice.random() < 0.5)
 
 
