@@ -165,6 +165,7 @@ class Plant:
     async def retire(self, name: str) -> None:
         """End a membership. The node's process goes on, if it can."""
         self._switched_on.pop(name, None)
+        self.history.retired_at[name] = self.mesh.elapsed_s
         await self.mesh.command(f"node retire {name}")
         for right in ("read", "publish", "write", "lead"):
             self.note_right(name, right, held=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from itertools import pairwise
 
@@ -25,7 +26,7 @@ def owed(history: History, consumer: str) -> dict[int, float]:
         lost_at = history.outbox_lost_at.get(reading.gateway)
         only_the_broker_counts = lost_at is not None and reading.at <= lost_at
         confirmed_at = reading.durable_at if only_the_broker_counts else reading.queued_at
-        if confirmed_at is not None:
+        if confirmed_at is not None and reading.at < history.retired_at.get(reading.gateway, math.inf):
             confirmed[number] = confirmed_at
     if consumer != ALARMS:
         return confirmed

@@ -176,6 +176,8 @@ class History:
     limits: list[Limit] = field(default_factory=list)
     handled: list[Handled] = field(default_factory=list)
     failed: list[Failed] = field(default_factory=list)
+    #: when the operator began to retire a node. What it publishes from then on may be refused
+    retired_at: dict[str, float] = field(default_factory=dict)
     dead_letters: list[DeadLetter] = field(default_factory=list)
     #: by consumer and the counter's own name: how many readings it counts as lost, by reason
     losses: dict[tuple[str, str], dict[str, int]] = field(default_factory=dict)
