@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,9 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import KeyMissing, NoQuorum
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
+from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.enrolment import MemberFolder
+from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
 from meshfold.mesh.member.enrolment.link_grants import link_capabilities
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
@@ -402,3 +405,22 @@ def test_the_keys_that_a_link_passed_to_another_site_are_lost_with_its_grant() -
     link = grant_of(*capabilities)
     assert lost_paths(link, [grant_of(Capability(Action.REPLAY_READ, ">"))]) == [EDGE]
     assert lost_paths(link, [grant_of(*capabilities)]) == []
+
+
+async def test_a_login_that_is_signed_meanwhile_does_not_undo_a_revocation(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority = authority_of(mesh)
+    authority.revoke_logins(frozenset(), {}, 0)
+    reading = threading.Thread(target=vars(AuthorityFolder)["_read_revoked"], args=(authority,))
+
+    def write_after_reading(path: Path, data: bytes) -> None:
+        if path.name == "revoked.json":
+            reading.start()
+            reading.join(0.2)
+        write_private(path, data)
+
+    monkeypatch.setattr(f"{AuthorityFolder.__module__}.write_private", write_after_reading)
+    authority.revoke_logins(frozenset(), {bytes(32): 5}, 0)
+    reading.join()
+    assert bytes(32).hex().encode() in authority.dump_revoked()

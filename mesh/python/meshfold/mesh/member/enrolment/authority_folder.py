@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import threading
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
@@ -111,6 +112,8 @@ class AuthorityFolder:
         self.accounts = accounts
         self._signing_key = signing_key
         self._revoked = _Revoked()
+        #: keeps a thread that reads the file from undoing a revocation that another one is about to write
+        self._revoked_lock = threading.Lock()
         #: spared login key -> until when its logins were refused before it was spared, or 0
         self._spared: dict[bytes, int] = {}
 
@@ -223,7 +226,8 @@ class AuthorityFolder:
         """Read the revocations, which another process may have changed."""
         path = self.path / "revoked.json"
         try:
-            self._revoked = msgspec.json.decode(path.read_bytes(), type=_Revoked)
+            with self._revoked_lock:
+                self._revoked = msgspec.json.decode(path.read_bytes(), type=_Revoked)
         except FileNotFoundError:
             pass
         except (OSError, msgspec.MsgspecError) as error:
@@ -309,18 +313,19 @@ class AuthorityFolder:
         :param retired: login key -> when the node's identity and last login end; all its logins are refused until then
         :param spare: keys whose newest revocation waits for a call without them. Logins that were refused before stay refused.
         """
-        gone = self._revoked.retired | {key.hex(): ends_s for key, ends_s in (retired or {}).items()}
-        until = dict(self._revoked.logins)
-        self._spared = {key: self._spared.get(key, until.get(key.hex(), 0)) for key in sorted(spare)}
-        for key, until_s in logins.items():
-            # Logins that were signed since the last revocation are dated at least a second after it.
-            until[key.hex()] = max(until_s, until.get(key.hex(), 0) + 1)
-        self._revoked = _Revoked(
-            sorted(login.hex() for login in revoked),
-            {key: until_s for key, until_s in until.items() if until_s > ended_s - 2 * LOGIN_S_MAX},
-            {key: ends_s for key, ends_s in gone.items() if ends_s >= ended_s},
-        )
-        write_private(self.path / "revoked.json", msgspec.json.encode(self._revoked))
+        with self._revoked_lock:
+            gone = self._revoked.retired | {key.hex(): ends_s for key, ends_s in (retired or {}).items()}
+            until = dict(self._revoked.logins)
+            self._spared = {key: self._spared.get(key, until.get(key.hex(), 0)) for key in sorted(spare)}
+            for key, until_s in logins.items():
+                # Logins that were signed since the last revocation are dated at least a second after it.
+                until[key.hex()] = max(until_s, until.get(key.hex(), 0) + 1)
+            self._revoked = _Revoked(
+                sorted(login.hex() for login in revoked),
+                {key: until_s for key, until_s in until.items() if until_s > ended_s - 2 * LOGIN_S_MAX},
+                {key: ends_s for key, ends_s in gone.items() if ends_s >= ended_s},
+            )
+            write_private(self.path / "revoked.json", msgspec.json.encode(self._revoked))
         if not self.accounts.system_jwt:
             return
         signing_pub = Ed25519PrivateKey.from_private_bytes(self._signing_key).public_key().public_bytes_raw()
