@@ -71,11 +71,16 @@ async def issue(
     return grant
 
 
-async def cut_off(voter: Node, grant: Grant, client: NatsTransport) -> None:
-    """Wait until a voter has told the server of an expired grant, and check that the client's login is refused."""
+async def server_knows(voter: Node, grant: Grant) -> None:
+    """Wait until a voter has told the server of an expired grant."""
     await ended(voter, grant)
     revoker: Any = services_of(voter).login_revoker
     await until(lambda: revoker.pushed and revoker._pushed and revoker._spared is None)
+
+
+async def cut_off(voter: Node, grant: Grant, client: NatsTransport) -> None:
+    """Check that the client's login is refused once the server knows of an expired grant."""
+    await server_knows(voter, grant)
     assert await refused(client)
 
 
@@ -284,7 +289,7 @@ async def test_a_grant_that_a_wrong_clock_ended_is_ended_again_at_its_time(
         folder = await joined(mesh, tmp_path / "guest")
         grant = await issue(mesh, operator, folder.keys.node_pub, BELOW_EDGE)
         set_clock(hub, DAY_S)
-        await ended(hub, grant)
+        await server_knows(hub, grant)
         set_clock(hub, 0)
         await until(lambda: ENDED + grant.hash.hex() not in control_of(hub).log.state.values)
         async with guest_of(folder):
