@@ -41,7 +41,9 @@ class Handler(Generic[Argument, Result]):
         run = self._run()
         if run is None:
             raise WiringError(
-                f"the node of {self.name} is not connected", fix="enter it first", item=self.name
+                f"the node of {self.name} is not connected",
+                fix="connect it with `async with node`",
+                item=self.name,
             )
         return run
 

@@ -48,13 +48,13 @@ class BlankStates:
             if info.id in numbers and info.id in shared:
                 raise WiringError(
                     f"{info.name} also has the events of {shared[info.id].text}, which would not come again",
-                    fix="compute it anew on a node with another name",
+                    fix="to compute the results again, run the program on a node with another name",
                     item=info.name,
                 )
             if info.id in numbers and (info.label == "actor" or info.id not in self._blank):
                 raise WiringError(
                     f"{info.name} cannot begin again with an empty state",
-                    fix="compute it anew on a node with another name",
+                    fix="to compute the results again, run the program on a node with another name",
                     item=info.name,
                 )
         for number in numbers:

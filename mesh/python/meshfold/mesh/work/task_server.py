@@ -112,7 +112,7 @@ class TaskServer:
     async def _move(self, sender: Identity, asked: MoveTask) -> TaskChanged:
         term = self._running(sender, asked.work, asked.task)
         if term.spec.name.inbox in term.spec.inputs:
-            raise WiringError("a partition follows its shuffle", fix="move that", item=asked.task)
+            raise WiringError("a partition cannot be moved alone", fix="move the whole work", item=asked.task)
         stored = await term.inputs.stored()
         async with term.changing():
             head = term.state.head

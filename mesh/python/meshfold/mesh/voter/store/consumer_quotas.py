@@ -52,7 +52,7 @@ class ConsumerQuotas:
         if self._is_at_quota(reader):
             raise WouldBlock(
                 f"{reader.name} has {self._counts[reader.tag]} readers of durable routes, which is its quota",
-                fix="close some",
+                fix="close some of its readers",
             )
         self._names.add(name)
         self._counts[reader.tag] += 1
