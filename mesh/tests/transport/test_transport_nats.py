@@ -6,6 +6,7 @@ import asyncio
 import base64
 import binascii
 import contextlib
+import gc
 import signal
 import socket
 from collections.abc import Iterator
@@ -588,6 +589,19 @@ async def test_every_address_of_a_host_name_is_tried(
         await client.close()
         for one in waiting:
             one.close()
+
+
+async def test_a_connect_that_is_cancelled_at_any_moment_leaves_no_socket_open(broker: NatsBroker) -> None:
+    """A socket that the garbage collector has to close gives a warning, which fails the test."""
+    for turns in range(30):
+        client = broker.client("n")
+        connecting = asyncio.ensure_future(client.connect())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        connecting.cancel()
+        await asyncio.wait([connecting])
+        await client.close()
+    gc.collect()
 
 
 async def test_many_subscriptions_take_few_round_trips_and_a_refused_one_is_told_apart(

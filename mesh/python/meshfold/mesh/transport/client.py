@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import os
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -57,12 +58,23 @@ class NoTlsOffered(errors.Error):
     """The server does not offer TLS, and this client sends no plaintext."""
 
 
+def _is_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
 class _Socket(TcpTransport):
     """Tries all addresses of a host name. nats-py waits for the first one until the timeout."""
 
     async def connect(self, uri: ParseResult, buffer_size: int, connect_timeout: int) -> None:
+        # If asyncio's race of addresses is cancelled just after one has won, that socket stays open until the garbage
+        # collector finds it. So only names race.
+        delay_s = None if _is_address(uri.hostname or "") else NEXT_ADDRESS_S
         opening = asyncio.open_connection(
-            uri.hostname, uri.port, limit=buffer_size, happy_eyeballs_delay=NEXT_ADDRESS_S
+            uri.hostname, uri.port, limit=buffer_size, happy_eyeballs_delay=delay_s
         )
         try:
             reader, writer = await asyncio.wait_for(opening, connect_timeout)
