@@ -103,8 +103,8 @@ async def test_a_joined_nodes_identity_is_renewed_while_it_runs(mesh: LocalMesh,
             edge.graph.publish(SECRET, "still read")
             await until(lambda: guest.read(SECRET).counters["delivered"] == 1)
         assert read_identity(folder.path) == fresh
-        # The login that asks for another lives as long.
-        assert jwt_expiry_s((folder.path / "narrow.jwt").read_text()) == fresh.not_after_ms // 1000
+        # The login that asks for another has no end.
+        assert jwt_expiry_s((folder.path / "narrow.jwt").read_text()) is None
 
 
 async def let_grants_end(mesh: LocalMesh, hub: Node, folder: MemberFolder) -> str:

@@ -94,12 +94,6 @@ _LIST: Final = (
     ),
     # Months
     KnownFailure(
-        "long_outage_after_a_weekend_off",
-        "A node that began with its narrow login does not connect again after a later login has ended.",
-        "outage_after_a_weekend_off",
-        "not working again: gw-1",
-    ),
-    KnownFailure(
         "ended_grants_are_kept",
         "Renewal adds grants, and nothing removes those that have ended.",
         "months_pass_with_an_operator",

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,7 +17,7 @@ import msgspec
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import read_named
 from meshfold.mesh.base.folders import is_trusted, user_folder
-from meshfold.mesh.transport import Login
+from meshfold.mesh.transport import Login, TlsFiles
 
 __all__ = ("Context", "contexts_dir")
 
@@ -78,7 +77,7 @@ class Context:
     embedded: bool = False
     #: a login for servers that do not know the JWTs of this mesh, and TLS; neither is in the file
     login: Login | None = None
-    tls: ssl.SSLContext | None = None
+    tls: TlsFiles | None = None
 
     @property
     def path(self) -> Path:

@@ -85,7 +85,10 @@ class MeshTrust:
 
     def is_retired(self, identity: Identity) -> bool:
         """Whether the node's key is revoked, so that it is not a member any more."""
-        return identity.node_pub in self.book.policy.revoked
+        recorded = self.directory.recorded
+        return identity.node_pub in self.book.policy.revoked or (
+            recorded is not None and recorded.is_retired(identity.node_pub)
+        )
 
     def require_voter(self, member: Identity) -> None:
         """Return if the member is a voter, or a learner that the root key proposed as one.

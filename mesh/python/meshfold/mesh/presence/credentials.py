@@ -51,7 +51,6 @@ from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold.security import Grant, Identity, Keyring, PolicyRecord, prove_possession, voters_hash
-from meshfold.security.identity import utc
 
 __all__ = ("Credentials",)
 
@@ -214,11 +213,9 @@ class Credentials:
                 fix=f"start the voters that are away: more than half of {len(trust.voters)} have to run",
                 group=GROUP,
             )
-        expired = me.identity.not_after_ms < me.clock.now_ms()
-        until = f"; its identity ended at {utc(me.identity.not_after_ms)}" if expired else ""
         voter = ", ".join(voter.name for voter in trust.voters)
         return TransportTimeout(
-            f"no voter answered {me.name} within {wait_s:.0f} s{until}",
+            f"no voter answered {me.name} within {wait_s:.0f} s",
             fix=f"is the hub running? It is the voter {voter}",
             timeout_s=wait_s,
         )
@@ -283,7 +280,7 @@ class Credentials:
         self._unsaved_grants.update(grant.hash for grant in fresh)
         self._unsaved += renewed
         try:
-            changed = await self._save(answer.login, record.grace_ms)
+            changed = await self._save(answer, record.grace_ms)
         except OSError as error:
             self._incomplete = True
             problems.report(
@@ -311,22 +308,22 @@ class Credentials:
         if expired:
             self._unsaved.append(partial(me.store.remove, expired))
 
-    async def _save(self, login: str, grace_ms: int) -> bool:
-        """Write a login, and what else is not on disk yet. Return whether the login has new rights."""
+    async def _save(self, answer: MemberKeys, grace_ms: int) -> bool:
+        """Write the logins, and what else is not on disk yet. Return whether the login has new rights."""
         while self._unsaved:
             await asyncio.to_thread(self._unsaved[0])
             self._unsaved.popleft()
         grants = [grant for grant in self._me.grants.values() if grant.hash in self._unsaved_grants]
-        save = partial(self._me.store.save, grants, self._trust.directory.trust)
+        changed = await asyncio.to_thread(self._me.store.save, grants, self._trust.directory.trust)
+        self._unsaved_grants.clear()
+        save_logins = partial(self._me.store.save_logins, has_login=not self._connection.transport.narrow)
         try:
-            changed = await asyncio.to_thread(save, login, grace_ms // 1000)
+            changed |= await asyncio.to_thread(save_logins, answer.login, answer.narrow, grace_ms // 1000)
             self._problems.clear("login")
         except FrameRejected as error:
             # The clock of the voter that signed it may be wrong. The rest of the answer is used, and the old login.
             self._incomplete = True
             self._problems.report("login", f"the login that a voter sent was not taken: {error}")
-            changed = await asyncio.to_thread(save, "")
-        self._unsaved_grants.clear()
         return changed
 
     def _apply_identities(self, answer: MemberKeys) -> list[Callable[[], None]]:
@@ -343,7 +340,7 @@ class Credentials:
             identity = trust.directory.admit(raw)
             if identity.node_pub != me.identity.node_pub:
                 raise FrameRejected("member", "another node's identity")
-            save.append(partial(store.save_identity, identity, answer.narrow))
+            save.append(partial(store.save_identity, identity))
             me.identity = identity
         voters = tuple(answer.voters)
         if (

@@ -73,7 +73,7 @@ class MemberKeys(KeyDelivery, frozen=True):
     #: empty if none was asked for
     login: str
     identity: bytes
-    #: the login that only allows to ask for another one; empty unless the identity was renewed
+    #: the login that only allows to ask for another one; empty if none was asked for
     narrow: str
     #: identity records
     voters: list[bytes]

@@ -28,6 +28,7 @@ from meshfold.mesh.transport.connection import DRAIN_S, Interest, NatsConnection
 from meshfold.mesh.transport.login import Login, login_faults
 from meshfold.mesh.transport.server_order import is_local
 from meshfold.mesh.transport.subscription import NatsSubscription
+from meshfold.mesh.transport.tls_files import TlsFiles
 from meshfold.mesh.transport.validation import check_headers, check_subject
 
 __all__ = ("NatsTransport", "check_url", "check_urls")
@@ -95,9 +96,7 @@ class NatsTransport:
         self._urls = check_urls(url)
         self._login = login or Login()
         if self._login.tls is None and any(part.startswith("tls:") for part in self._urls):
-            from meshfold.mesh.transport.login import tls_context
-
-            self._login = self._login.over(tls_context())
+            self._login = self._login.over(TlsFiles())
         self._name = name
         self._inbox_prefix = inbox_prefix
         self._counts: Counter[str] = Counter()
@@ -268,7 +267,7 @@ class NatsTransport:
             self._wanted.set()
 
     def _on_ending(self, connection: NatsConnection) -> None:
-        """The server will shut down, and accepts no new connection. So the next one is made to another server."""
+        """The server will shut down, or has refused the login at a reconnect. Another server or login is needed."""
         if connection is self._connection:
             self._wanted.set()
 
@@ -381,6 +380,9 @@ class NatsTransport:
                 with contextlib.suppress(TransportTimeout):
                     await fresh.barrier(DRAIN_S)
             self._connection = fresh
+            if fresh.connected:
+                # What the old connection has asked for meanwhile is done.
+                self._wanted.clear()
             for subscription, inner in zip(moving, inners, strict=True):
                 self._moved(subscription, inner)
         finally:

@@ -63,7 +63,7 @@ class Control:
         self._trust = trust
         self.log = log
         self.policy_store = policy_store
-        self.members = MemberRegistry(me.clock, trust.known_voters, log, lambda: policy_store.record.revoked)
+        self.members = MemberRegistry(trust.known_voters, log, lambda: policy_store.record.revoked)
         self.log_handlers = LogHandlers(trust, responder, log)
         elections = Elections(log, me.clock.physical, may_answer=log.may_answer)
         self._elections = ElectionHandlers(me.context, me.keys, trust, responder, elections)

@@ -56,7 +56,7 @@ class Renewed:
 
     login: str = ""
     identity: bytes = b""
-    #: a login that can only ask for a new one, for the renewed identity
+    #: a login that can only ask for a new one
     narrow: str = ""
     grants: tuple[Grant, ...] = ()
 
@@ -146,7 +146,6 @@ class CredentialRenewal:
         known = self._trust.known_voters
         now_ms = self._clock.now_ms()
         identity = b""
-        narrow = ""
         subjects = self._subjects
         voters = known.replica_records()
         if (member.due(now_ms) or not known.has_issuer(member.issuer_pub)) and not self._trust.is_retired(
@@ -154,13 +153,13 @@ class CredentialRenewal:
         ):
             member = _renew_identity(authority, member, now_ms)
             identity = member.raw
-            narrow = narrow_login(authority, member, subjects, ())
         held = [*valid, *self.renewable(member.node_pub)]
         renewable = [grant for grant in held if self.is_renewable(grant, member)]
         grants = renew_grants(authority, member, held, renewable, now_ms, grace_ms)
         jwt = (
             sign_login(authority, member, valid + grants, subjects, voters, now_ms, grace_ms) if login else ""
         )
+        narrow = narrow_login(authority, member, subjects, voters) if login else ""
         return Renewed(jwt, identity, narrow, tuple(grants))
 
 

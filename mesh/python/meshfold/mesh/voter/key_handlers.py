@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from functools import partial
 from typing import Final
 
 from meshfold.core import Address
@@ -21,7 +20,6 @@ from meshfold.core.errors import (
     TransportClosed,
     WiringError,
 )
-from meshfold.core.model.problems import Problems
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_admin
 from meshfold.mesh.member.policy_sync import PolicySync
@@ -60,7 +58,8 @@ __all__ = ("KeyHandlers",)
 #: How long a grantee is asked whether it has erased an epoch: seconds, and number of queries.
 CONFIRM_S: Final = 2.0
 CONFIRM_TRIES: Final = 10
-#: Time between two removals of revocations that have ended.
+#: Time before the first removal of revocations that have ended, and between two.
+FIRST_PRUNE_MS: Final = 600_000
 PRUNE_MS: Final = 6 * 3_600_000
 
 
@@ -72,7 +71,6 @@ class KeyHandlers:
         me: ThisNode,
         trust: MeshTrust,
         opener: Opener,
-        problems: Problems,
         requester: Requester,
         handlers: Handlers,
         control: Control,
@@ -82,7 +80,6 @@ class KeyHandlers:
         self._me = me
         self._trust = trust
         self._opener = opener
-        self._problems = problems
         self._requester = requester
         self._control = control
         self._store = control.policy_store
@@ -90,7 +87,8 @@ class KeyHandlers:
         self._clock_check = clock_check
         #: the tallies that the rotation plan has of each node
         self._counted: dict[bytes, list[Tally]] = {}
-        self._pruned_ms = me.clock.mono_ms()
+        #: a voter that is restarted often prunes, too
+        self._pruned_ms = me.clock.mono_ms() - PRUNE_MS + FIRST_PRUNE_MS
         handlers.serve(KEY_LIST, self.listing)
         handlers.serve(KEY_ROTATE, self.rotate)
         handlers.serve(KEY_SHRED, self.shred)
@@ -110,16 +108,22 @@ class KeyHandlers:
             "rotating keys",
             HEARTBEAT_MS / 1000,
             self._rotate_due,
-            problem="keys are not rotated by their age",
+            problem="keys that are due are not rotated",
             quiet=(NotLeader, NoQuorum),
         )
-        scope.every("pruning revocations", HEARTBEAT_MS / 1000, partial(self._prune_if_due, scope))
+        scope.every(
+            "pruning revocations",
+            HEARTBEAT_MS / 1000,
+            self._prune_if_due,
+            problem="ended revocations not left out",
+            quiet=(NotLeader, NoQuorum),
+        )
 
     async def _publish(self) -> None:
         await self._store.lead()
         await self._store.publish()
 
-    async def _prune_if_due(self, scope: Scope) -> None:
+    async def _prune_if_due(self) -> None:
         clock = self._me.clock
         # With a clock that is ahead, revocations that still hold would seem to have ended.
         if (
@@ -127,9 +131,8 @@ class KeyHandlers:
             and clock.mono_ms() - self._pruned_ms > PRUNE_MS
             and self._clock_check.confirmed
         ):
+            await self._store.prune(clock.now_ms())
             self._pruned_ms = clock.mono_ms()
-            prune = partial(self._store.prune, clock.now_ms())
-            await scope.attempt("revocations", prune, problem="ended revocations not left out")
 
     def _count_frames(self) -> None:
         """Add the frame counters of the last heartbeats to the rotation plan."""
@@ -155,16 +158,7 @@ class KeyHandlers:
             async with self._store.choosing_rotations:
                 root_age_ms = await self._store.root_age_ms()
                 for path in self._store.plan.due(self._me.clock.mono_ms(), root_age_ms):
-                    await self._rotate_planned(path)
-
-    async def _rotate_planned(self, path: tuple[str, ...]) -> None:
-        problems = self._problems
-        place = ".".join(path) or ">"
-        try:
-            await self._store.rotate(path)
-            problems.clear(f"epoch {place}")
-        except MeshfoldError as error:
-            problems.report(f"epoch {place}", f"{place} not rotated: {error}")
+                    await self._store.rotate(path)
 
     def _require_admin(self, sender: Identity, to: str, pattern: str = ">") -> None:
         require_admin(self._trust.book, sender, to, (pattern,))

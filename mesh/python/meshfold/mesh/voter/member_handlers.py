@@ -27,7 +27,7 @@ from meshfold.mesh.protocol.members import (
 from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.member_registry import FORMER, PREFIX
+from meshfold.mesh.voter.member_registry import PREFIX
 from meshfold.security import Grant, Identity
 
 __all__ = ("MemberHandlers",)
@@ -73,7 +73,7 @@ class MemberHandlers:
         store = self._control.policy_store
         # A client repeats a query that takes long. The second one waits for the first, and then has nothing to do.
         async with self._revoking:
-            if identity.node_pub not in store.record.revoked:
+            if not self._control.members.is_retired(identity.node_pub):
                 grants = await self._grants(identity)
                 await store.revoke([identity.node_pub, *(grant.hash for grant in grants)], None)
         record = store.record
@@ -94,8 +94,7 @@ class MemberHandlers:
                 fix=f"first: meshfold node retire {identity.name}",
                 item=identity.name,
             )
-        for prefix in (FORMER, PREFIX):
-            await self._control.log.delete(prefix + identity.tag.hex())
+        await self._control.log.delete(PREFIX + identity.tag.hex())
         return row
 
     async def _find(self, which: str) -> Identity:
@@ -134,7 +133,7 @@ class MemberHandlers:
             id=identity.tag.hex(),
             roles=list(identity.roles),
             alive=own or trust.directory.alive(identity.tag),
-            retired=identity.node_pub in self._control.policy_store.record.revoked,
+            retired=self._control.members.is_retired(identity.node_pub),
             voter=identity.tag in trust.voters_by_tag,
             incarnation=incarnation.hex() if incarnation is not None else None,
             not_after_ms=identity.not_after_ms,

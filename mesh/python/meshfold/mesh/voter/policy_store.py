@@ -25,6 +25,7 @@ from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.voter.credential_renewal import GRANTS
 from meshfold.mesh.voter.key_rotation import RotationPlan
 from meshfold.mesh.voter.last_signed import Rank
+from meshfold.mesh.voter.member_registry import RETIRED
 from meshfold.mesh.voter.policy_rules import (
     Path,
     ended_revocations,
@@ -387,6 +388,11 @@ class PolicyStore:
         ended = ended_revocations(self.record, now_ms, grants, members)
         if not ended:
             return False
+        # Otherwise a retired node could come back by proving its key.
+        keys = {Identity.parse(saved.value).node_pub for saved in members.values()}
+        keys.update(link.subject_pub for saved in grants.values() for link in Grant.parse(saved.value).links)
+        for node_pub in sorted(ended & keys):
+            await self._log.put(RETIRED + node_pub.hex(), b"")
         await self.change(
             lambda record: replace(
                 record, policy_epoch=record.policy_epoch + 1, revoked=record.revoked - ended

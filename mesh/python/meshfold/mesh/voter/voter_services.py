@@ -101,7 +101,7 @@ class VoterServices:
         leader.serve(SITE_VOUCH, lambda sender, query: self._sites(control).vouch(sender, query))
         leader.serve(SITE_OPEN, lambda sender, query: self._sites(control).open(sender, query))
         self.keys = KeyHandlers(
-            me, trust, sealing.opener, records.problems, requester, leader, control, policy_sync, clock_check
+            me, trust, sealing.opener, requester, leader, control, policy_sync, clock_check
         )
         self.admissions = Admissions(
             me, trust, connection, records.refusals, parts.voter_client, leader, control, grants

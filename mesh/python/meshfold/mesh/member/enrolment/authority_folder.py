@@ -51,8 +51,10 @@ OPERATOR_KEY: Final = "operator.key"
 SYSTEM_KEY: Final = "system.key"
 #: The fields of `BrokerAccounts` that `broker.json` has in hex.
 _HEX_FIELDS: Final = ("account_pub", "system_pub")
-#: Logins of retired nodes issued before this time are refused, which is all of them. Seconds since 1970.
+#: Logins of retired nodes issued until this time are refused, which is all of them. Seconds since 1970.
 FOR_GOOD_S: Final = 2**40
+#: So many retired nodes stay refused after their last login with an end. Earlier ones can reach the voters, who refuse them.
+RETIRED_KEPT: Final = 1024
 #: The files that a new voter gets: its own, and copies. The last one says that the folder is complete.
 _OWN: Final = ("identity.key", "grant.key", "enrol.key", "certificate", "delegation")
 _COPIED: Final = (
@@ -99,7 +101,7 @@ class _Revoked(msgspec.Struct, forbid_unknown_fields=True):
     seen: list[str] = []
     #: login key in hex -> logins issued until this time, seconds since 1970, are refused
     logins: dict[str, int] = {}
-    #: login key of a retired node in hex -> when its last login ends. All its logins are refused.
+    #: login key of a retired node in hex -> when its last login with an end expires. All its logins are refused.
     retired: dict[str, int] = {}
 
 
@@ -260,11 +262,11 @@ class AuthorityFolder:
         return self.issuer.certificate.not_after_ms - now_ms < ISSUER_MS // 3
 
     def mint_login(
-        self, login_pub: bytes, *, name: str, permissions: Permissions, expires_s: int, narrow: bool = False
+        self, login_pub: bytes, *, name: str, permissions: Permissions, expires_s: int | None
     ) -> str:
         """Sign a login for the broker. The broker refuses it if the node was retired.
 
-        :param narrow: the login can only ask the voters for a new one, so it stays valid when grants are revoked
+        :param expires_s: None for a login that can only ask the voters for a new one. It ends only when the node is retired
         """
         self._read_revoked()
         # The issue time is after that of the last revocation, so that the new login is accepted.
@@ -276,7 +278,7 @@ class AuthorityFolder:
             permissions=permissions,
             expires_s=expires_s,
             account_pub=self.accounts.account_pub,
-            issued_s=expires_s if narrow else max(int(time.time()), until_s + 1),
+            issued_s=FOR_GOOD_S if expires_s is None else max(int(time.time()), until_s + 1),
         )
 
     @property
@@ -310,11 +312,13 @@ class AuthorityFolder:
         :param revoked: everything that the policy has revoked
         :param logins: login key -> logins issued until this time are refused
         :param ended_s: revocations of logins that expired before this time are dropped
-        :param retired: login key -> when the node's identity and last login end; all its logins are refused until then
+        :param retired: login key -> when the node's identity and last login end; all its logins are refused until then,
+            and afterwards while it is among the last `RETIRED_KEPT`
         :param spare: keys whose newest revocation waits for a call without them. Logins that were refused before stay refused.
         """
         with self._revoked_lock:
             gone = self._revoked.retired | {key.hex(): ends_s for key, ends_s in (retired or {}).items()}
+            last_gone = set(sorted(gone, key=gone.__getitem__)[-RETIRED_KEPT:])
             until = dict(self._revoked.logins)
             self._spared = {key: self._spared.get(key, until.get(key.hex(), 0)) for key in sorted(spare)}
             for key, until_s in logins.items():
@@ -323,7 +327,7 @@ class AuthorityFolder:
             self._revoked = _Revoked(
                 sorted(login.hex() for login in revoked),
                 {key: until_s for key, until_s in until.items() if until_s > ended_s - 2 * LOGIN_S_MAX},
-                {key: ends_s for key, ends_s in gone.items() if ends_s >= ended_s},
+                {key: ends_s for key, ends_s in gone.items() if ends_s >= ended_s or key in last_gone},
             )
             write_private(self.path / "revoked.json", msgspec.json.encode(self._revoked))
         if not self.accounts.system_jwt:

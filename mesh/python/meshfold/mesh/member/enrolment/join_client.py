@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 import time
 from pathlib import Path
 from typing import Final
@@ -22,7 +21,7 @@ from meshfold.mesh.member.enrolment.member_folder import MemberFile, MemberFolde
 from meshfold.mesh.member.enrolment.restart_state import RestartState
 from meshfold.mesh.member.enrolment.voter_state import VOTER_LIST_FILE
 from meshfold.mesh.protocol.subjects import Subjects
-from meshfold.mesh.transport import Login, NatsTransport
+from meshfold.mesh.transport import Login, NatsTransport, TlsFiles
 from meshfold.mesh.transport.connect import connect_within
 from meshfold.security import CLOCK_MS_MAX, Grant, Identity, IssuerCertificate, NodeKeys
 from meshfold.security.identity import utc
@@ -56,7 +55,7 @@ async def join(
     *,
     login: Login | None = None,
     url: str | None = None,
-    tls: ssl.SSLContext | None = None,
+    tls: TlsFiles | None = None,
     wait_s: float = 0.0,
 ) -> MemberFolder:
     """Join the mesh of a token, and save identity, grants and login in `folder`. An interrupted join continues there.

@@ -76,11 +76,15 @@ class LocalEnrolmentStore:
             sign=self._keys.login_sign,
         )
 
-    def save(self, grants: Iterable[Grant], trust: Trust, login_jwt: str, grace_s: int = 0) -> bool:
+    def save(self, grants: Iterable[Grant], trust: Trust) -> bool:
         """Save grants. Return whether any was new."""
         return save_grants(self._folder, grants)
 
-    def save_identity(self, identity: Identity, narrow_jwt: str) -> None:
+    def save_logins(self, login_jwt: str, narrow_jwt: str, grace_s: int, *, has_login: bool) -> bool:
+        """Do nothing: this machine signs its own logins."""
+        return False
+
+    def save_identity(self, identity: Identity) -> None:
         """Save a renewed identity."""
         write_private(self._folder / "identity", identity.raw)
 
@@ -127,13 +131,14 @@ def sign_login(
 def narrow_login(
     authority: AuthorityFolder, identity: Identity, subjects: Subjects, voters: Sequence[bytes]
 ) -> str:
-    """Sign a login that can only ask the voters for a new one. It is valid as long as the node's identity."""
+    """Sign a login that can only ask the voters for a new one. It has no end, and is the same each time."""
+    # The narrow login of a voter does not have the rights of a voter.
+    others = [voter for voter in voters if identity.node_pub not in voter]
     return authority.mint_login(
         identity.login_pub,
         name=identity.name,
-        permissions=permissions(identity, (), subjects, voters),
-        expires_s=identity.not_after_ms // 1000,
-        narrow=True,
+        permissions=permissions(identity, (), subjects, others),
+        expires_s=None,
     )
 
 
