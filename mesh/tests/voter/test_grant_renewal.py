@@ -13,6 +13,7 @@ from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.voter.credential_renewal import logged_grants, renew_grants
+from meshfold.mesh.voter.renewal_terms import FOR_EVER
 from meshfold.security import Grant
 from meshfold.security.grant_book import GRANTS_EACH_MAX
 from node_parts import control_of, parts_of
@@ -83,7 +84,7 @@ async def test_a_node_with_too_many_renewals_gets_a_later_one_and_loses_all_by_o
         for _ in range(GRANTS_EACH_MAX):
             copy = issuer.issue_grant(first.subject_pub, first.capabilities, not_after_ms=soon_ms)
             await log.put(f"grant/{copy.hash.hex()}", copy.raw)
-            await log.put(f"standing/{copy.hash.hex()}", b"")
+            await log.put(f"standing/{copy.hash.hex()}", FOR_EVER.encode())
         async with guest_of(folder) as guest:
             await parts_of(guest).presence.credentials._refresh(renew_login=False)
             shown_first = next(iter(parts_of(guest).me.grants.values()))

@@ -94,12 +94,6 @@ _LIST: Final = (
     ),
     # Months
     KnownFailure(
-        "ended_grants_are_kept",
-        "Renewal adds grants, and nothing removes those that have ended.",
-        "months_pass_with_an_operator",
-        "keeps growing: list of grants",
-    ),
-    KnownFailure(
         "unattended_for_a_year",
         "Without an operator, the mesh stops when the issuer's certificate ends.",
         "months_pass_unattended",

@@ -14,6 +14,8 @@ from meshfold.testing import SimulatedMesh
 
 #: It keeps events until their retention ends, so it grows as long as there are new ones.
 OUTBOX: Final = "outbox"
+#: A voter keeps the 96 bytes of each weekly rotation, because they open what was stored then.
+ROOT_KEYS: Final = "keys/root-*.key"
 SQLITE_MAGIC: Final = b"SQLite format 3\0"
 
 
@@ -27,7 +29,7 @@ async def measure(mesh: SimulatedMesh, nodes: Iterable[str], *, quiet: bool) -> 
     for node in nodes:
         folder = mesh.folder(node)
         paths = sorted(path for path in folder.rglob("*") if path.is_file())
-        sizes[f"files of {node}"] = len(paths)
+        sizes[f"files of {node}"] = sum(not path.match(ROOT_KEYS) for path in paths)
         for path in paths:
             if quiet:
                 sizes[f"{node}/{path.relative_to(folder)}"] = path.stat().st_size

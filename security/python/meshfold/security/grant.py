@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import os
 import struct
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -25,7 +25,7 @@ from meshfold.security.codec import Reader
 from meshfold.security.identity import SKEW_MS
 from meshfold.security.keys import check_ed25519_public, tag_of, verify
 
-__all__ = ("AT_ONCE", "Grant", "KeySigner", "Link", "LinkSigner")
+__all__ = ("AT_ONCE", "Grant", "KeySigner", "Link", "LinkSigner", "newest_generations")
 
 DOMAIN: Final = b"MG1 grant"
 LINKS_MAX: Final = 4
@@ -258,6 +258,19 @@ class Grant:
                 place = f"link {number} of {len(self.links)}"
                 raise FrameRejected(error.reason, f"{place}: {error.detail}", link=number) from None
             above = link
+
+
+def newest_generations(grants: Collection[Grant]) -> list[Grant]:
+    """Return the grants of one holder without those that another replaces: one that allows the same, and ends later."""
+    last_end_ms: dict[object, int] = {}
+    for grant in grants:
+        right = grant.capabilities, grant.leaf.depth_left
+        last_end_ms[right] = max(last_end_ms.get(right, 0), grant.not_after_ms)
+    return [
+        grant
+        for grant in grants
+        if grant.not_after_ms == last_end_ms[grant.capabilities, grant.leaf.depth_left]
+    ]
 
 
 def _check_link(above: Link | None, link: Link, cluster: bytes, now_ms: int) -> None:

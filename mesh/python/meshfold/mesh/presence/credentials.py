@@ -51,6 +51,7 @@ from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold.security import Grant, Identity, Keyring, PolicyRecord, prove_possession, voters_hash
+from meshfold.security.grant import newest_generations
 
 __all__ = ("Credentials",)
 
@@ -121,9 +122,11 @@ class Credentials:
         #: the pause before the next attempt, while no voter answers or credentials of a former issuer are in use; else 0
         self._again_s = 0.0
         self._logging_in = asyncio.Lock()
-        #: what is in use and not on disk yet: hashes of grants, and the functions that save identities or remove grants
+        #: what is in use and not on disk yet: hashes of grants, and the functions that save identities
         self._unsaved_grants: set[bytes] = set()
         self._unsaved: deque[Callable[[], None]] = deque(maxlen=UNSAVED_MAX)
+        #: hashes of the grants whose files are still to be removed
+        self._dropped_grants: set[bytes] = set()
         #: voters and grace period at the last refresh; login and saved keys depend on them
         self._terms: tuple[bytes, int] | None = None
         connection.login_current.set()
@@ -277,6 +280,7 @@ class Credentials:
             with contextlib.suppress(FrameRejected):
                 trust.book.add(grant, now_ms)
                 problems.clear(f"grant {grant.hash.hex()[:12]}")
+        self._drop_replaced(confirmed=set(answer.grants))
         self._unsaved_grants.update(grant.hash for grant in fresh)
         self._unsaved += renewed
         try:
@@ -302,11 +306,21 @@ class Credentials:
             for grant in me.grants.values()
             if grant.not_after_ms < now_ms and grant.raw not in confirmed
         ]
-        for grant_hash in expired:
-            del me.grants[grant_hash]
+        self._drop(expired)
+
+    def _drop_replaced(self, *, confirmed: Collection[bytes]) -> None:
+        """Stop showing the grants that a valid later one replaces, unless a voter has just sent them."""
+        me = self._me
+        valid = [grant for grant in self._trust.book.grants_of(me.identity.tag) if grant.hash in me.grants]
+        kept = {*confirmed, *(grant.raw for grant in newest_generations(valid))}
+        self._drop([grant.hash for grant in valid if grant.raw not in kept])
+
+    def _drop(self, hashes: list[bytes]) -> None:
+        for grant_hash in hashes:
+            del self._me.grants[grant_hash]
             self._problems.clear(f"grant {grant_hash.hex()[:12]}")
-        if expired:
-            self._unsaved.append(partial(me.store.remove, expired))
+        if hashes:
+            self._dropped_grants.update(hashes)
 
     async def _save(self, answer: MemberKeys, grace_ms: int) -> bool:
         """Write the logins, and what else is not on disk yet. Return whether the login has new rights."""
@@ -324,6 +338,12 @@ class Credentials:
             # The clock of the voter that signed it may be wrong. The rest of the answer is used, and the old login.
             self._incomplete = True
             self._problems.report("login", f"the login that a voter sent was not taken: {error}")
+        # Only now, so that a crash leaves a grant or the one that replaces it.
+        if dropped := sorted(self._dropped_grants):
+            await asyncio.to_thread(
+                self._me.store.remove, [gone for gone in dropped if gone not in self._me.grants]
+            )
+            self._dropped_grants.difference_update(dropped)
         return changed
 
     def _apply_identities(self, answer: MemberKeys) -> list[Callable[[], None]]:

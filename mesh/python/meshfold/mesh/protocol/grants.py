@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -21,12 +21,16 @@ __all__ = (
     "GrantList",
     "GrantRevocation",
     "GrantRow",
+    "GrantSource",
     "IssueGrant",
     "LinkCapability",
     "Opens",
     "RevokeGrant",
     "ShowGrant",
 )
+
+#: Why a node has a grant.
+GrantSource = Literal["invitation", "rules", "temporary"]
 
 
 class CapabilityRow(Record, frozen=True):
@@ -47,6 +51,9 @@ class GrantRow(Record, frozen=True):
     not_before_ms: int
     not_after_ms: int
     revoked: bool
+    source: GrantSource
+    #: when the right ends, if that is known. The voters renew the grant until then
+    ends_ms: int | None
 
 
 class GrantList(Record, frozen=True):
@@ -94,6 +101,8 @@ class IssueGrant(ChangeRequest, frozen=True):
     grant: bytes
     #: begin a new key epoch first, so that it opens nothing that was published before
     fresh: bool = False
+    #: if this is after the end of the grant, the voters renew it until then
+    until_ms: int = 0
 
 
 class Opens(Record, frozen=True):
@@ -110,6 +119,7 @@ class GrantIssued(Record, frozen=True):
     id: str
     policy_epoch: int
     opens: list[Opens]
+    #: when the right ends
     not_after_ms: int
 
 

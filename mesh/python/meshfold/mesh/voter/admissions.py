@@ -33,6 +33,7 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.grant_handlers import GrantHandlers
 from meshfold.mesh.voter.invite_log import InviteLog
+from meshfold.mesh.voter.renewal_terms import FOR_EVER
 from meshfold.security import Grant, Identity
 
 __all__ = ("Admissions",)
@@ -111,7 +112,7 @@ class Admissions:
         """Record an admitted node and its grants, unless that was done."""
         members = self._control.members
         if members.by_name(identity.name) is None and not self._trust.is_retired(identity):
-            await self._grants.note_renewable(grants)
+            await self._grants.note_renewable(dict.fromkeys(grants, FOR_EVER))
             await members.note(self._trust.directory.admit(identity.raw))
 
     def check_name(self, name: str, node_pub: bytes) -> None:

@@ -31,7 +31,7 @@ from meshfold.security.identity import SKEW_MS
 
 __all__ = ("ENDED", "GrantExpiry")
 
-#: Prefix of the log keys that mark the grants which were ended, before the hash of the grant.
+#: Prefix of the log keys that mark the grants which were ended, before the hash of the grant. The value is the time.
 ENDED: Final = "grant-ended/"
 #: A grant is ended so long after its time. It is accepted for `SKEW_MS` more, and its last key packet may have an epoch that was
 #: announced and begins within two seconds.
@@ -111,7 +111,7 @@ class GrantExpiry:
                 if grant.hash in waiting:
                     self._keyless.add(name)
                 else:
-                    await self._log.put(ENDED + name, b"")
+                    await self._log.put(ENDED + name, b"%d" % now_ms)
                     self._keyless.discard(name)
 
     async def _end_keys(self, losses: Sequence[_Loss]) -> None:

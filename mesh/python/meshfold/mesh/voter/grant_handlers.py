@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final
 
 from meshfold.core.errors import (
@@ -20,7 +20,6 @@ from meshfold.core.errors import (
     WiringError,
 )
 from meshfold.core.model.registry import Action
-from meshfold.core.ports import Versioned
 from meshfold.mesh.member.authorization import (
     administers,
     holds_action,
@@ -56,6 +55,7 @@ from meshfold.mesh.protocol.grants import (
     GrantList,
     GrantRevocation,
     GrantRow,
+    GrantSource,
     IssueGrant,
     LinkCapability,
     Opens,
@@ -67,11 +67,11 @@ from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers, Responder
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_default, is_revoked, logged_grants
+from meshfold.mesh.voter.credential_renewal import GRANTS, is_revoked, logged_grants
 from meshfold.mesh.voter.former_issuers import copies_of
-from meshfold.mesh.voter.grant_expiry import ENDED
-from meshfold.mesh.voter.policy_rules import ENDED_MS
+from meshfold.mesh.voter.renewal_terms import FOR_EVER, RENEWABLE, RenewalTerms, logged_terms
 from meshfold.security import Capability, Challenges, Grant, Identity, Link, Opener, tag_of
+from meshfold.security.grant import newest_generations
 from meshfold.security.identity import SKEW_MS
 from meshfold.security.key_tree import KEYED, path_of
 
@@ -79,8 +79,6 @@ __all__ = ("GrantHandlers",)
 
 #: Grants that the log may hold. One more is refused as `limit`.
 GRANTS_MAX: Final = 65_536
-#: Expired grants that are deleted at once.
-DELETED_MAX: Final = 1024
 
 
 class GrantHandlers:
@@ -161,7 +159,9 @@ class GrantHandlers:
         self._check_possession(sender, request)
         await self._members.note(sender)
         valid = await self._valid_grants(sender)
-        if not valid and not self._renewal.renewable(sender.node_pub):
+        now_ms = me.clock.now_ms()
+        lapsed = (logged_terms(self._log, grant) for grant in self._renewal.renewable(sender.node_pub))
+        if not valid and not any(terms is not None and terms.lasts_beyond(now_ms) for terms in lapsed):
             raise self._no_grant(sender, grants, refused)
         sender = trust.directory.lookup(sender.tag) or sender
         renewed = self._renewal.renew(sender, valid, self._store.record.grace_ms, login=request.login)
@@ -184,7 +184,7 @@ class GrantHandlers:
             policy=self._store.record.encode(),
             voter_state=trust.known_voters.state().encode(),
             nonce=request.nonce,
-            grants=[grant.raw for grant in valid],
+            grants=[grant.raw for grant in newest_generations(valid)],
             login=renewed.login,
             # Also without a renewal: the answer with the last one may have been lost.
             identity=sender.raw,
@@ -244,56 +244,62 @@ class GrantHandlers:
 
     # -- writing grants --
 
-    async def note_renewable(self, grants: Sequence[Grant]) -> None:
+    async def note_renewable(self, grants: Mapping[Grant, RenewalTerms]) -> None:
         """Write grants that are renewed before they expire. Raises as the log."""
         # The book has all of them before anything is awaited, so that another query does not renew them again.
         for grant in grants:
             self._book.add(grant, self._me.clock.now_ms())
-        for grant in grants:
+        for grant, terms in grants.items():
+            # The terms come first. Without them, the next leader would take the grant for one that nobody renews.
+            await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", terms.encode())
             await self._note(grant)
-            await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", b"")
 
     async def _note(self, grant: Grant) -> None:
         key = f"{GRANTS}{grant.hash.hex()}"
         if key not in self._log.state.values:
-            noted = self._log.state.snapshot(GRANTS)
-            if len(noted) >= GRANTS_MAX and not await self._delete_expired(noted):
+            if len(self._log.state.snapshot(GRANTS)) >= GRANTS_MAX:
                 raise FrameRejected("limit", f"more than {GRANTS_MAX} grants")
             if is_link_grant(grant):
-                await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", b"")
+                await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", FOR_EVER.encode())
             await self._log.put(key, grant.raw)
-
-    async def _delete_expired(self, noted: Mapping[str, Versioned]) -> bool:
-        """Delete expired grants, except for revoked ones, which the policy still names. Return whether there were any."""
-        before_ms = self._me.clock.now_ms() - ENDED_MS
-        expired = []
-        for saved in noted.values():
-            grant = Grant.parse(saved.value)
-            was_ended = ENDED + grant.hash.hex() in self._log.state.values
-            if grant.not_after_ms < before_ms and was_ended and not self._is_revoked(grant):
-                expired.append(grant.hash.hex())
-        for name in expired[:DELETED_MAX]:
-            for prefix in (RENEWABLE, ENDED, GRANTS):
-                await self._log.delete(prefix + name)
-        return bool(expired)
 
     async def issue(self, sender: Identity, request: IssueGrant) -> SignedChange[GrantIssued]:
         """Answer `grant_issue`: write a grant that the issuer signed, and tell its holder."""
         grant = Grant.parse(request.grant)
         require_admin(self._book, sender, "change grants", patterns_of(grant))
+        terms = self._temporary_terms(sender, grant, request.until_ms)
         self._book.add(grant, self._me.clock.now_ms())
         if request.fresh:
             for path in sorted({path_of(capability.pattern) for capability in grant.capabilities}):
                 await self._store.rotate(path, lead_ms=0)
-        await self._note(grant)
+        if terms is None:
+            await self._note(grant)
+        else:
+            await self.note_renewable({grant: terms})
         record = self._store.record
         opens = [
             self._opens(capability.pattern) for capability in grant.capabilities if capability.actions & KEYED
         ]
         await self.notify(grant.tag)
         return SignedChange(
-            GrantIssued(grant.hash.hex(), record.policy_epoch, opens, grant.not_after_ms), record.encode()
+            GrantIssued(
+                grant.hash.hex(), record.policy_epoch, opens, max(request.until_ms, grant.not_after_ms)
+            ),
+            record.encode(),
         )
+
+    def _temporary_terms(self, sender: Identity, grant: Grant, until_ms: int) -> RenewalTerms | None:
+        """The terms of a grant whose issuer ends before `until_ms`. None if the grant lasts long enough by itself.
+
+        :raises GrantDenied: unless the sender administers everything
+        :raises FrameRejected: if a node has passed the grant on. Renewing it would free it from the grant of that node
+        """
+        if until_ms <= grant.not_after_ms:
+            return None
+        require_admin(self._book, sender, "have a grant renewed")
+        if len(grant.links) != 2:
+            raise FrameRejected("depth", "only the grant of an issuer can be renewed")
+        return RenewalTerms(until_ms=until_ms)
 
     async def notify(self, tag: bytes) -> None:
         """Have a node whose grants have changed fetch them and a new login, if it is alive."""
@@ -324,35 +330,15 @@ class GrantHandlers:
             )
         grant = Grant.parse(saved.value)
         require_admin(self._book, sender, "change grants", patterns_of(grant))
-        replaced = [
-            other.hash
-            for other in self._renewal.renewable(grant.subject_pub)
-            if other.capabilities == grant.capabilities
-        ]
         async with self.revoking:
-            gone = copies_of(self._log, {grant.hash, *self._renewals(grant)})
-            record = await self._store.revoke(gone, grant)
-        # The policy drops a revocation when the grant has expired. Without a mark it is not renewed after that.
-        for revoked in sorted({grant.hash, *replaced}):
-            await self._log.delete(f"{RENEWABLE}{revoked.hex()}")
+            generations = self._renewal.generations(grant, self._members.by_tag(grant.tag))
+            now_ms = self._me.clock.now_ms()
+            valid = {other.hash for other in generations if now_ms <= other.not_after_ms + SKEW_MS}
+            record = await self._store.revoke(copies_of(self._log, {grant.hash, *valid}), grant)
+        # The policy drops a revocation when the grant has expired. Without terms it is not renewed after that.
+        for revoked in generations:
+            await self._log.delete(f"{RENEWABLE}{revoked.hash.hex()}")
         return SignedChange(GrantRevocation(request.id, record.policy_epoch), record.encode())
-
-    def _renewals(self, grant: Grant) -> list[bytes]:
-        """Hashes of the grants that replaced this one, or that it replaced. The holder has both for a while."""
-        renewable = {other.hash for other in self._renewal.renewable(grant.subject_pub)}
-        holder = self._trust.directory.lookup(grant.tag)
-        default = holder is not None and is_default(grant, holder)
-        if not default and grant.hash not in renewable:
-            return []
-        now_ms = self._me.clock.now_ms()
-        return [
-            other.hash
-            for other in logged_grants(self._log, grant.subject_pub)
-            if other.capabilities == grant.capabilities
-            and other.hash != grant.hash
-            and now_ms <= other.not_after_ms + SKEW_MS
-            and (default or other.hash in renewable)
-        ]
 
     # -- reading grants --
 
@@ -375,6 +361,8 @@ class GrantHandlers:
         return GrantList([self._row(grant_id, grant) for grant_id, grant in visible.items()])
 
     def _row(self, grant_id: str, grant: Grant) -> GrantRow:
+        holder = self._members.by_tag(grant.tag)
+        terms = logged_terms(self._log, grant) if holder is None else self._renewal.terms_of(grant, holder)
         return GrantRow(
             id=grant_id,
             subject=self._name_of(grant.subject_pub),
@@ -385,6 +373,8 @@ class GrantHandlers:
             not_before_ms=grant.not_before_ms,
             not_after_ms=grant.not_after_ms,
             revoked=self._is_revoked(grant),
+            source=_source(terms),
+            ends_ms=grant.not_after_ms if terms is None else terms.until_ms,
         )
 
     async def show(self, sender: Identity, request: ShowGrant) -> GrantDetails:
@@ -417,8 +407,15 @@ class GrantHandlers:
         )
 
     def _name_of(self, node_pub: bytes) -> str:
-        identity = self._trust.directory.lookup(tag_of(node_pub))
+        tag = tag_of(node_pub)
+        identity = self._trust.directory.lookup(tag) or self._members.by_tag(tag)
         return identity.name if identity is not None else node_pub.hex()[:16]
+
+
+def _source(terms: RenewalTerms | None) -> GrantSource:
+    if terms is not None and terms.by_rules:
+        return "rules"
+    return "invitation" if terms == FOR_EVER else "temporary"
 
 
 def _with_caveats(capability: Capability) -> LinkCapability:

@@ -25,6 +25,7 @@ from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold.mesh.voter.admissions import Admissions
 from meshfold.mesh.voter.contact_handlers import ContactHandlers
 from meshfold.mesh.voter.control import Control, LeaderHandlers
+from meshfold.mesh.voter.ended_grants import forget_ended_grants
 from meshfold.mesh.voter.expected_members import ExpectedMembers
 from meshfold.mesh.voter.former_issuers import FormerIssuers
 from meshfold.mesh.voter.grant_expiry import GrantExpiry
@@ -47,6 +48,8 @@ FOLDER_S: Final = 5.0
 EXPECTED_S: Final = 1.0
 #: Seconds between two searches for grants that have expired.
 EXPIRY_S: Final = 1.0
+#: Seconds between two searches for grants that can be deleted.
+FORGET_S: Final = 600.0
 
 
 class VoterParts(NamedTuple):
@@ -147,6 +150,8 @@ class VoterServices:
         self.keys.start(self._keyed_scope)
         self.login_revoker.start(self._keyed_scope)
         scope.every("expired grants", EXPIRY_S, self.grant_expiry.end_expired, quiet=TRANSIENT)
+        forget = partial(forget_ended_grants, self._parts.me.clock, self.control, self._parts.clock_check)
+        scope.every("ended grants", FORGET_S, forget, quiet=TRANSIENT)
         scope.every("consumers", EXPIRY_S, self.store.consumer_check.run_if_due, quiet=TRANSIENT)
         scope.every("issuer", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
         await self.admissions.server.start(self._keyed_scope)

@@ -38,6 +38,9 @@ __all__ = (
     "revoke_grant",
 )
 
+#: The longest time of a temporary grant: ten years.
+TEMPORARY_S_MAX = 3660 * 86_400.0
+
 app = typer.Typer(no_args_is_help=True, help="Capability grants.")
 RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six tokens")]
 Pattern = Annotated[
@@ -69,7 +72,8 @@ def ls(call: Invocation) -> None:
 def _grant_line(grant: GrantRow) -> str:
     first, *others = grant.capabilities
     more = f" and {len(others)} more" if others else ""
-    state = " REVOKED" if grant.revoked else f", {_until(grant.not_after_ms)}"
+    end = "renewed" if grant.ends_ms is None else _until(grant.ends_ms)
+    state = " REVOKED" if grant.revoked else f", {grant.source}, {end}"
     return f"{grant.id[:16]} {grant.subject:<12} {first.actions} on {first.pattern}{more}{state}"
 
 
@@ -147,7 +151,7 @@ def issue(
 
     actions = _action(action) | (Action.DELEGATE if delegate else Action(0))
     caveats = parse_caveats(caveat or [])
-    seconds = parse_duration(for_, "--for")
+    seconds = parse_duration(for_, "--for", most_s=TEMPORARY_S_MAX)
     text = pattern_of(pattern, actions)
     chosen = issuing_context(call.context)
     assert chosen.authority_dir is not None
@@ -156,6 +160,7 @@ def issue(
 
     async def work(node: Node) -> GrantIssued:
         now_ms = node.admin.now_ms()
+        until_ms = now_ms + int(seconds * 1000)
         limits = caveats
         if fresh:
             others = (limit for limit in caveats if limit.kind is not CaveatKind.SINCE_MS)
@@ -163,24 +168,24 @@ def issue(
         grant = issuer.issue_grant(
             await key_of(node, chosen, node_name),
             (Capability(actions, text, limits),),
-            not_after_ms=now_ms + int(seconds * 1000),
+            not_after_ms=until_ms,
             policy_epoch=node.admin.policy.policy_epoch,
             depth_left=delegate,
         )
         before = epochs_of(node.admin.policy, text)
 
         def done(issued: GrantIssued, policy: PolicyRecord) -> bool:
-            meant = issued.id == grant.hash.hex() and issued.not_after_ms == grant.not_after_ms
+            meant = issued.id == grant.hash.hex() and issued.not_after_ms == until_ms
             return meant and (not fresh or epochs_of(policy, text) > before)
 
-        return await node.admin.change_policy(GRANT_ISSUE, IssueGrant(grant.raw, fresh), done)
+        return await node.admin.change_policy(GRANT_ISSUE, IssueGrant(grant.raw, fresh, until_ms), done)
 
     def lines(issued: GrantIssued) -> list[str]:
         newest = "" if fresh else ", and the newest value of every key"
         return [
             f"grant {issued.id}",
             *(f"it opens {opens.pattern} {since(opens.since_ms)}{newest}" for opens in issued.opens),
-            f"it is valid {_until(issued.not_after_ms)}, and is not renewed (--for sets the time)",
+            f"it is valid {_until(issued.not_after_ms)} (--for sets the time)",
         ]
 
     call.emit(call.run(work), lines)
