@@ -141,7 +141,7 @@ async def test_a_reader_that_is_off_is_listed_with_its_lag_and_skips_at_its_next
     await mesh.advance(2)
     assert (await listed(mesh)).items() >= {"running": False, "behind": 7}.items()
 
-    assert "as soon as it runs" in (await mesh.command("reader skip office billing --to now")).out
+    assert "as soon as it runs" in (await mesh.command("reader skip office billing --to now --yes")).out
     await stored(edge, range(12, 14))
     assert await rest(mesh) == [12, 13]
     assert (await listed(mesh)).items() >= {"order": None, "behind": 0}.items()
@@ -185,7 +185,7 @@ async def test_an_event_that_always_fails_can_be_skipped_alone(mesh: SimulatedMe
     await mesh.until(lambda: handler.counters["handled"] == 4)
     assert bridge.counters["dead_letters"] == handler.counters["dead_letters"] == 1
     for name in ("billing", "divide"):
-        await mesh.command(f"reader discard office {name}")
+        await mesh.command(f"reader discard office {name} --yes")
     assert not (await mesh.status()).problems
 
 
@@ -210,11 +210,11 @@ async def test_a_rewind_empties_the_state_and_a_new_name_is_refused(
 
     if not running:
         await mesh.stop("office")
-        await mesh.command("reader rewind office totals")
+        await mesh.command("reader rewind office totals --yes")
     bridge, totals = add_up(await mesh.restart("office"))
     await bridge.ready()
     if running:
-        await mesh.command("reader rewind office totals")
+        await mesh.command("reader rewind office totals --yes")
     await mesh.until(lambda: totals() == [1, 3, 6])
     await mesh.advance(1)
 
@@ -232,7 +232,7 @@ async def test_a_rewind_is_refused_if_another_reader_feeds_the_same_operator(mes
     await office.read(other, contract="effectively_once", name="other").ready()
     await office.read(COUNTS, contract="effectively_once", name="billing").ready()
     await mesh.advance(1)
-    refused = await mesh.command("reader rewind office billing", check=False)
+    refused = await mesh.command("reader rewind office billing --yes", check=False)
     assert refused.code == 1
     assert "also has the events of edge/line/other" in refused.out
     assert values(events) == [0, 1, 2]

@@ -129,7 +129,7 @@ async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> No
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: work.tasks()[0].counters.get("no_key") == 1)
         await work.close()
-        with pytest.raises(WiringError, match="1 partitions"):
+        with pytest.raises(WiringError, match="spread over 1 partitions"):
             await a.partitioned("totals", route=NUMBERS, partitions=2)(add_up).ready(WAIT_S)
 
 

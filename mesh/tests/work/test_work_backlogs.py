@@ -201,7 +201,10 @@ async def test_commands_skip_a_backlog_and_read_it_again(plant: Plant, partition
     await plant.has([1, 3, 1, 3, 13, 1, 3, 13])
     assert {task["behind"] for task in (await mesh.command("work ls --json")).json["tasks"]} == {0}
     await mesh.stop("w1")
-    assert "no node runs it" in (await mesh.command("work ls", check=False)).out
+    await plant.store(range(5))
+    await mesh.advance(5)
+    listing = await mesh.command("work ls", check=False)
+    assert "no node runs it; events that it is behind: at most 5" in listing.out
 
 
 async def test_a_skip_counts_what_it_leaves_out(plant: Plant) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -130,6 +131,62 @@ async def test_other_keys_are_refused_unless_all_partitions_start_afresh(plant: 
     assert "`by` gives other keys" in " ".join((await plant.mesh.status()).problems)
     await plant.deploy(by_key(lambda number: f"A{number}", afresh=True))
     await plant.has([1] * 6 + [2] * 6 + [1] * 6)
+
+
+def counting(partitions: int, **options: Any) -> Callable[[Any], object]:
+    def build(graph: Graph) -> None:
+        graph.pipe(NUMBERS).window(9, aggregate=len, partition_by=value).into(RESULTS)
+
+    return lambda node: node.partitioned("sums", route=NUMBERS, by=int, partitions=partitions, **options)(
+        build
+    )
+
+
+async def test_the_number_of_partitions_changes_only_afresh(plant: Plant) -> None:
+    plant.mesh.allow_failures("cannot continue")
+    await plant.workers(counting(2))
+    await plant.store(range(6))
+    await plant.has([1] * 6)
+    await plant.deploy(counting(3))
+    await plant.store(range(6))
+    await plant.mesh.advance(3)
+    assert "spread over 2 partitions, not 3" in " ".join((await plant.mesh.status()).problems)
+    await plant.deploy(counting(2))
+    await plant.has([1] * 6 + [2] * 6)
+    await plant.deploy(counting(3, afresh=True))
+    await plant.store(range(6))
+    await plant.has([1] * 6 + [2] * 6 + [1] * 6)
+    await plant.deploy(counting(3))
+    await plant.store(range(6))
+    await plant.has(([1] * 6 + [2] * 6) * 2)
+    await plant.is_well()
+
+
+@pytest.mark.parametrize(("before", "after"), [(3, 1), (1, 3)])
+async def test_no_event_is_lost_or_overtaken_when_the_partitions_change(
+    plant: Plant, before: int, after: int
+) -> None:
+    def slowly(number: int) -> int:
+        time.sleep(0.2)
+        return number
+
+    def version(partitions: int, **options: Any) -> Callable[[Any], object]:
+        return lambda node: node.partitioned(
+            "sums", route=NUMBERS, by=lambda number: number % 5, partitions=partitions, **options
+        )(doubling(slowly))
+
+    await plant.workers(version(before), version(before))
+    await plant.store(range(60))
+    await plant.mesh.until(lambda: plant.results)
+    await plant.deploy(version(after, afresh=True), "w1")
+    await plant.mesh.advance(1)
+    await plant.deploy(version(after, afresh=True), "w2")
+    assert len(plant.results) < 60
+    await plant.store(range(60, 70))
+    await plant.mesh.until(lambda: len(plant.results) >= 70, within=60)
+    await plant.is_well()
+    by_key = sorted(plant.results, key=lambda result: result // 2 % 5)
+    assert by_key == [2 * number for key in range(5) for number in range(key, 70, 5)]
 
 
 async def test_old_and_new_versions_of_partitions_run_side_by_side(plant: Plant) -> None:

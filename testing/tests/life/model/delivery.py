@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 from itertools import pairwise
 
-from testing.tests.life.model.history import ALARMS, EVERYONE, SUMMARIES, History, Period
+from testing.tests.life.model.history import ALARMS, EVERYONE, QUEUE, SUMMARIES, History, Period
 from testing.tests.life.model.violation import CATCH_UP_S, RECORD_S, Violation
 
 
@@ -72,6 +72,12 @@ def _check_delays(history: History, consumer: str) -> Iterator[Violation]:
     for failure in history.failed:
         if failure.consumer == consumer and failure.reading in confirmed:
             confirmed[failure.reading] = failure.at
+            if consumer == QUEUE:
+                # A job in its backoff holds up the later jobs of its key.
+                kiln = history.readings[failure.reading].kiln
+                for number, at in confirmed.items():
+                    if number > failure.reading and history.readings[number].kiln == kiln:
+                        confirmed[number] = max(at, failure.at)
     for row in history.handled:
         at = confirmed.pop(row.reading, None) if row.consumer == consumer else None
         if at is not None and row.at > history.deadline(at, CATCH_UP_S):

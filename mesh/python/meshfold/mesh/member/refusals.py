@@ -36,6 +36,7 @@ FREQUENT_QUERIES: Final = frozenset(
         "durable_acknowledge",
         "durable_position",
         "durable_trim",
+        "durable_progress",
         "durable_chunk",
         "payload",
         "work_roster",

@@ -506,7 +506,7 @@ class Node(HandlesEvents):
 
         :param route: the input to partition, or several inputs with the `by` of each
         :param by: an expression, or a function of the value that returns a text or an int. None: the key of the event
-        :param partitions: 1 to 64. It cannot be changed later
+        :param partitions: 1 to 64. Another number than before needs `afresh`
         :raises WiringError: also if the function does not read `route`
         """
         from meshfold.mesh.work.operators_task import OperatorWiring
@@ -532,6 +532,7 @@ class Node(HandlesEvents):
         keep: str = "7d",
         keep_bytes: int | None = None,
         state_bytes: int = STATE_BYTES,
+        afresh: bool = False,
     ) -> MeshJoinPlan:
         """Choose how to join two durable routes, like `graph.shapes.plan_join`. The plan runs as `partitioned` work.
 
@@ -541,7 +542,14 @@ class Node(HandlesEvents):
 
         start = self._running().failover.starter(lease, keep, keep_bytes)
         return MeshJoinPlan(
-            name, left, right, within=within, partitions=partitions, state_bytes=state_bytes, start=start
+            name,
+            left,
+            right,
+            within=within,
+            partitions=partitions,
+            state_bytes=state_bytes,
+            afresh=afresh,
+            start=start,
         )
 
     def queue(

@@ -182,11 +182,10 @@ class Reporter:
         led = await control.elections() if elections else None
         if led is None:
             return VoterReport([control.status()])
-        tasks = {journal: TaskName.of_journal(journal) for journal in self._voter.journals()}
         saved = [
-            SavedTask(task.text, task.election, journal)
-            for journal, task in tasks.items()
-            if task is not None and sight.may_read(journal)
+            SavedTask(task.text, task.election, journal, behind)
+            for journal, behind in self._voter.task_lags().items()
+            if (task := TaskName.of_journal(journal)) is not None and sight.may_read(journal)
         ]
         return VoterReport([control.status(), *led], True, saved)
 

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold.mesh.protocol.call import Call, Record
+from meshfold.mesh.protocol.call import Call, Count, Record
 from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.figures import Counts, ElectionName, Figure, Measure, Name
 from meshfold.mesh.protocol.flow_totals import FlowTotals
@@ -54,6 +54,8 @@ class SavedTask(Record, frozen=True):
     task: Name
     election: Name
     journal: Name
+    #: the most events that it is behind its inputs. None if that is not known, as for a partition
+    behind: Count | None = None
 
 
 class VoterReport(Record, frozen=True):

@@ -10,7 +10,7 @@ import msgspec
 from meshfold.mesh.base.durations import duration_text
 from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
 from meshfold.mesh.protocol.live import ChunkQuery
-from meshfold.mesh.protocol.paging import Page
+from meshfold.mesh.protocol.paging import ROUTES_MAX, Page
 
 __all__ = (
     "CHECKED_MAX",
@@ -22,6 +22,7 @@ __all__ = (
     "DURABLE_FOLLOW",
     "DURABLE_GENERATION",
     "DURABLE_KEEP",
+    "DURABLE_PROGRESS",
     "DURABLE_PROVE",
     "DURABLE_PURGE",
     "DURABLE_QUOTA",
@@ -50,6 +51,7 @@ __all__ = (
     "FollowRoutes",
     "Following",
     "Generation",
+    "InputProgress",
     "Keep",
     "ListRoutes",
     "ListedRoute",
@@ -67,6 +69,7 @@ __all__ = (
     "StateAnswer",
     "StoreSummary",
     "StoreUsage",
+    "TaskProgress",
     "Trim",
     "Trimmed",
     "WantedRetention",
@@ -334,6 +337,22 @@ class Trim(ChangeRequest, frozen=True):
     mark: Count = 0
 
 
+class InputProgress(Record, frozen=True, forbid_unknown_fields=True):
+    """The events of a route that a task has passed, as the voters count in a generation of the stream."""
+
+    route: str
+    generation: Annotated[str, msgspec.Meta(max_length=64)]
+    passed: Count
+
+
+class TaskProgress(ChangeRequest, frozen=True):
+    """The query `durable_progress`: how far the task with a journal had read at a commit."""
+
+    journal: str
+    commit: Count
+    inputs: Annotated[list[InputProgress], msgspec.Meta(max_length=ROUTES_MAX)]
+
+
 class Trimmed(Record, frozen=True):
     """Whether the entries were removed."""
 
@@ -511,6 +530,15 @@ DURABLE_CHECK: Final = Call(
 )
 DURABLE_TRIM: Final = Call(
     "durable_trim", Trim, Trimmed, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=True
+)
+DURABLE_PROGRESS: Final = Call(
+    "durable_progress",
+    TaskProgress,
+    Nothing,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
 )
 DURABLE_PURGE: Final = Call(
     "durable_purge", Purge, Purged, answered_by="leader", timeout_s=15.0, repeatable=False, changes_mesh=True

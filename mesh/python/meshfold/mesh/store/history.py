@@ -110,7 +110,7 @@ class HistoryRead(CursorRead):
             raise WiringError(
                 f"the saved state of the operators has the events of {self.route.text} that the reader {name} has read,"
                 f" so {self.options.name} would count them twice",
-                fix=f"keep that name; to compute anew, run `meshfold reader rewind {self._node} {shlex.quote(name or '')}`",
+                fix=f"keep that name; to compute anew, run `meshfold reader rewind {self._node} {shlex.quote(name or '')} --yes`",
                 item="name",
             )
 

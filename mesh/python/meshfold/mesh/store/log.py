@@ -37,6 +37,7 @@ from meshfold.mesh.protocol.store import (
     DURABLE_DECLARE,
     DURABLE_FOLLOW,
     DURABLE_GENERATION,
+    DURABLE_PROGRESS,
     DURABLE_QUOTA,
     DURABLE_ROUTES,
     DURABLE_STATE,
@@ -53,6 +54,7 @@ from meshfold.mesh.protocol.store import (
     ListRoutes,
     Retention,
     RouteState,
+    TaskProgress,
     Trim,
     WantedRetention,
 )
@@ -374,6 +376,10 @@ class DurableLog:
     async def note_reader(self, note: NoteReader) -> ReaderOrder | None:
         """Tell the voters how far a reader has come. Return the order that waits for it. Raises as `VoterClient.ask`."""
         return (await self._voters.ask(READER_NOTE, note)).order
+
+    async def note_progress(self, progress: TaskProgress) -> None:
+        """Tell the voters how far a task has come. Raises as `VoterClient.ask`."""
+        await self._voters.ask(DURABLE_PROGRESS, progress)
 
     async def awaits_newer_program(self, batch: Batch) -> bool:
         """Return whether a reader should wait before a batch whose schema it cannot read, instead of giving it up.

@@ -16,7 +16,8 @@ from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged, TooLarge
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
-from meshfold.mesh.store import DurableLog
+from meshfold.mesh.protocol.store import InputProgress, TaskProgress
+from meshfold.mesh.store import DurableLog, Position
 from meshfold.mesh.work.journal import TaskJournal
 from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.outputs import Outputs
@@ -118,6 +119,17 @@ class Candidacy:
         if self._roster.holder(task) is not None:
             self._behind_since = None
         return TaskReport(0, self._memory.number, self._behind_since is not None, {}, self._is_outdated)
+
+    def progress(self) -> TaskProgress | None:
+        """Return how far the last commit of this node has read. None if that is not known. Raises as `TaskHead.of`."""
+        head = TaskHead.of(self.spec, self._memory.parts, 0)
+        position = Position.decode(head.position) if head.position else Position()
+        inputs: list[InputProgress] = []
+        for route in self.spec.inputs:
+            if (passed := position.finished(route)) is None:
+                return None
+            inputs.append(InputProgress(route.address, passed.generation, passed.events))
+        return TaskProgress(self.spec.name.journal.address, self._memory.number, inputs)
 
     async def run(self) -> None:
         """Campaign and lead until cancelled, or until an error that only a change of the program can end."""

@@ -29,6 +29,7 @@ class MeshJoinPlan:
         within: int | None,
         partitions: int,
         state_bytes: int,
+        afresh: bool,
         start: Callable[[Sequence[TaskSpec]], Work],
     ) -> None:
         self.name = name
@@ -37,6 +38,7 @@ class MeshJoinPlan:
         self._within = within
         self._partitions = partitions
         self._state_bytes = state_bytes
+        self._afresh = afresh
         self._start = start
         self._work: Work | None = None
         with Graph() as graph:
@@ -61,7 +63,7 @@ class MeshJoinPlan:
         :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None: the tuple of both
         """
         wiring = OperatorWiring.of(self.name, lambda graph: self._local(graph).install(combine, sink), [sink])
-        wiring = replace(wiring, measure=_measure)
+        wiring = replace(wiring, afresh=self._afresh, measure=_measure)
         self._work = self._start(
             partitioned_specs(self.name, wiring, self._keys, self._partitions, self._state_bytes)
         )

@@ -51,6 +51,14 @@ class Roster:
         self._ask_s = ASK_S
         #: the highest commit of each task that a candidate has reported, even one that is gone
         self.highest = {name.task: 0 for name in tasks}
+        #: whether a candidate has reported other tasks than ours
+        self.has_strangers = False
+
+    def extend(self, tasks: Sequence[TaskName]) -> None:
+        """Take these tasks in place of the earlier ones, which are among them."""
+        self._tasks = tasks
+        self._reports = {}
+        self.highest = {name.task: self.highest.get(name.task, 0) for name in tasks}
 
     async def exchange(self, own: dict[str, TaskReport], ttl_s: float) -> None:
         """Send our report, and take those of the others. Raises as `VoterClient.ask_once`."""
@@ -73,6 +81,7 @@ class Roster:
                 report = msgspec.msgpack.decode(raw, type=dict[str, TaskReport])
                 if report.keys() == own.keys():
                     reports[node] = report
+        self.has_strangers = len(reports) < len(answer.reports)
         self._rounds += 1
         if reports.keys() != self._reports.keys():
             self._placed = place([name.election for name in self._tasks], reports)
@@ -100,5 +109,6 @@ class Roster:
 
     def holder(self, task: str) -> tuple[str, TaskReport] | None:
         """The node that runs a task, with its report."""
-        running = [(node, report[task]) for node, report in self._reports.items() if report[task].token]
+        reports = ((node, report.get(task)) for node, report in self._reports.items())
+        running = [(node, reported) for node, reported in reports if reported and reported.token]
         return max(running, key=lambda row: row[1].token, default=None)

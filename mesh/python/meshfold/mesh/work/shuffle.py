@@ -3,6 +3,9 @@
 An event of an inbox is `bytes sent to this inbox so far u64 | address of the input | line feed | described events` (see
 `packed.py`). They keep their ids, and each partition gets the events of all inputs in the order of the store. One of `_CLEARINGS` in
 place of the address tells the partition to start afresh.
+
+A work keeps every partition that it has ever had. If their number shrinks, the others are **idle**: they finish their inboxes, and
+keep their dead letters and the numbers of their outputs.
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ STOPPED_WINDOW_BYTES: Final = 32 * 1024 * 1024
 COMMIT_BYTES: Final = 1024 * 1024
 #: Keys are compared by the partition that they would have among so many.
 KEY_NUMBERS: Final = 1021
+_SHAPE: Final = "partitioned work"
 _OFFSET: Final = struct.Struct(">Q")
 _CLEARINGS: Final[dict[str, Clearing]] = {"clear state": "state", "clear all": "all"}
 
@@ -75,36 +79,46 @@ def partitioned_specs(
     if not keys or not keys.keys() <= set(wiring.inputs):
         reads = ", ".join(route.text for route in wiring.inputs)
         raise WiringError(f"{name} must be partitioned by a route that it reads: {reads}", item="route")
-    names = [TaskName(name, str(number)) for number in range(partitions)]
-    shape = f"work with {partitions} partitions"
-    shuffle = TaskSpec(
-        TaskName(name, "shuffle"),
-        partial(_Shuffle, wiring=wiring, keys=keys, partitions=names, unread=[deque[_Sent]() for _ in names]),
-        wiring.inputs,
-        tuple(task.inbox for task in names),
-        (),
-        shape,
-        # An input without a key is copied for each partition.
-        min(STATE_BYTES_MAX, state_bytes + COMMIT_BYTES * partitions * (len(keys) < len(wiring.inputs))),
-        dead_bytes_within(state_bytes),
-    )
-    make = partial(_Partition, wiring=wiring)
-    return [
-        shuffle,
-        *(
-            TaskSpec(
-                task,
-                make,
-                (task.inbox,),
-                wiring.outputs,
-                wiring.routes,
-                shape,
-                state_bytes,
-                dead_bytes_within(state_bytes),
-            )
-            for task in names
-        ),
-    ]
+    unread = [deque[_Sent]() for _ in range(PARTITIONS_MAX)]
+    # An input without a key is copied for each partition.
+    copies_bytes = COMMIT_BYTES * partitions * (len(keys) < len(wiring.inputs))
+    dead_bytes = dead_bytes_within(state_bytes)
+
+    def specs(declared: int) -> list[TaskSpec]:
+        names = [TaskName(name, str(number)) for number in range(declared)]
+        shuffle = TaskSpec(
+            TaskName(name, "shuffle"),
+            partial(_Shuffle, wiring=wiring, keys=keys, partitions=names, used=partitions, unread=unread),
+            wiring.inputs,
+            tuple(task.inbox for task in names),
+            (),
+            _SHAPE,
+            min(STATE_BYTES_MAX, state_bytes + copies_bytes),
+            dead_bytes,
+            with_idle_partition=partial(specs, declared + 1) if declared < PARTITIONS_MAX else None,
+        )
+        make = partial(_Partition, wiring=wiring)
+        return [
+            shuffle,
+            *(
+                TaskSpec(
+                    task, make, (task.inbox,), wiring.outputs, wiring.routes, _SHAPE, state_bytes, dead_bytes
+                )
+                for task in names
+            ),
+        ]
+
+    return specs(partitions)
+
+
+class _Offsets(msgspec.Struct, array_like=True):
+    """Bytes for each partition that the work has ever had."""
+
+    #: what was sent to it, and what is no longer in its inbox
+    sent: list[int] = []
+    done: list[int] = []
+    #: what it must have done before any partition gets more, because the keys are spread in another way since then
+    barrier: list[int] = []
 
 
 class _Sent(NamedTuple):
@@ -115,7 +129,11 @@ class _Sent(NamedTuple):
 
 
 class _Shuffle(Task):
-    """:param unread: what this node has sent to each partition, and may have to send again. It outlives a term"""
+    """Its partitions are those that get events, and then the idle ones.
+
+    :param used: how many of them get events
+    :param unread: what this node has sent to each partition, and may have to send again. It outlives a term
+    """
 
     def __init__(
         self,
@@ -123,39 +141,50 @@ class _Shuffle(Task):
         wiring: OperatorWiring,
         keys: Mapping[Route[Any], Key],
         partitions: Sequence[TaskName],
+        used: int,
         unread: list[deque[_Sent]],
     ) -> None:
         super().__init__(context)
         self._keys = keys
         self._inboxes = [partition.inbox for partition in partitions]
+        self._used = used
         self._uncommitted = 0
-        self._unread = unread
+        self._unread = unread[: len(partitions)]
         self._saved: list[int] = []
-        #: bytes by partition: sent, and no longer in its inbox
-        self._sent = [0] * len(partitions)
-        self._done = [0] * len(partitions)
+        offsets = _Offsets()
         if context.saved:
-            self._sent, self._done = msgspec.msgpack.decode(
-                context.saved["offsets"], type=tuple[list[int], list[int]]
-            )
-        context.counters["version"] = _version_of(wiring)
+            offsets = msgspec.msgpack.decode(context.saved["offsets"], type=_Offsets)
+        added = [0] * (len(partitions) - len(offsets.sent))
+        self._sent = offsets.sent + added
+        self._done = offsets.done + added
+        self._barrier = offsets.barrier + added
         self._samples = KeySamples(wiring.inputs, self._key_number, context.saved)
-        #: whether the partitions have yet to be told that their state is by other keys
-        self._must_clear = self._keys_have_changed(afresh=wiring.afresh)
+        #: whether the partitions have yet to be told that the keys are spread in another way
+        self._must_clear = self._spread_has_changed(afresh=wiring.afresh)
+        context.counters["version"] = _version_of(wiring)
+        context.counters["partitions"] = used
 
-    def _keys_have_changed(self, *, afresh: bool) -> bool:
+    def _spread_has_changed(self, *, afresh: bool) -> bool:
         work = self._context.graph.name
+        before = self._context.counters["partitions"]
         routes = ", ".join(route.text for route in self._samples.changed_inputs())
-        if routes and not afresh:
+        if before not in (0, self._used):
+            item = "partitions"
+            change = f"its state is spread over {before} partitions, not {self._used}"
+        elif routes:
+            item = "by"
+            change = f"`by` gives other keys for {routes} than those by which its state is spread"
+        else:
+            return False
+        if not afresh:
             raise WiringError(
-                f"{work} cannot continue: `by` gives other keys for {routes} than those by which its state is spread",
+                f"{work} cannot continue: {change}",
                 fix="go back to the earlier version, or declare the work with afresh=True, so that all partitions begin empty",
-                item="by",
+                item=item,
             )
-        if routes:
-            _log.warning("%s starts afresh, because the keys of %s have changed", work, routes)
-            self._context.counters["states_dropped"] += 1
-        return bool(routes)
+        _log.warning("%s starts afresh: %s", work, change)
+        self._context.counters["states_dropped"] += 1
+        return True
 
     def _key_number(self, event: Event[Any]) -> int | None:
         if event.route not in self._keys:
@@ -167,27 +196,28 @@ class _Shuffle(Task):
         if self._must_clear:
             self._must_clear = False
             self.clear("state")
+            self._barrier = list(self._sent)
 
     def clear(self, clearing: Clearing) -> None:
         for number in range(len(self._inboxes)):
             self._send(number, f"clear {clearing}", b"")
 
     def has_room(self) -> bool:
-        has_room = self._uncommitted < COMMIT_BYTES
-        for number, done in enumerate(self._done):
+        has_room = self._uncommitted < COMMIT_BYTES and not self._must_clear
+        for number, unread in enumerate(self._unread):
             reported = self._context.counters_of(str(number))
-            self._done[number] = max(done, reported.get("offset", 0))
+            self._done[number] = max(self._done[number], reported.get("offset", 0))
+            has_room &= self._done[number] >= self._barrier[number]
             has_room &= self._sent[number] - self._done[number] < (
                 WINDOW_BYTES if reported else STOPPED_WINDOW_BYTES
             )
-            unread = self._unread[number]
             incarnation = self._context.graph.incarnation
             while unread and (unread[0].offset <= self._done[number] or unread[0].incarnation != incarnation):
                 unread.popleft()
         return has_room
 
     def committed(self, outputs: list[OutputBatch]) -> None:
-        for inbox, unread, offset in zip(self._inboxes, self._unread, self._saved, strict=True):
+        for inbox, unread, offset in zip(self._inboxes, self._unread, self._saved, strict=False):
             unread.extend(
                 _Sent(self._context.graph.incarnation, offset, output)
                 for output in outputs
@@ -223,8 +253,8 @@ class _Shuffle(Task):
 
     def _split(self, route: Route[Any], events: list[Event[Any]]) -> list[tuple[int, bytes]]:
         if route not in self._keys:
-            return [(len(events), pack_events(events))] * len(self._inboxes)
-        parts = self._partition(route, events, len(self._inboxes))
+            return [(len(events), pack_events(events))] * self._used
+        parts = self._partition(route, events, self._used)
         if missing := len(events) - sum(count for count, _ in parts):
             if not self._context.counters["no_key"]:
                 _log.warning("%s drops events of %s that have no key", self._context.graph.name, route.text)
@@ -234,7 +264,7 @@ class _Shuffle(Task):
     def save(self) -> dict[str, bytes]:
         self._uncommitted = 0
         self._saved = list(self._sent)
-        offsets = msgspec.msgpack.encode((self._sent, self._done))
+        offsets = msgspec.msgpack.encode(_Offsets(self._sent, self._done, self._barrier))
         return {"offsets": offsets, **self._samples.save(wall_ns(self._context.graph))}
 
 

@@ -148,6 +148,8 @@ class TaskSpec:
     state_bytes: int
     dead_bytes: int
     commit_s: float = COMMIT_S
+    #: of a shuffle: returns all tasks of its work with one more partition, which an earlier version may have had
+    with_idle_partition: Callable[[], list[TaskSpec]] | None = None
 
 
 def incomplete_input(route: Route[Any]) -> WiringError:

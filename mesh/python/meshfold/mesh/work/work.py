@@ -29,6 +29,7 @@ from meshfold.mesh.work.candidacy import Candidacy, may_pass
 from meshfold.mesh.work.journal import journal_bytes
 from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.outputs import Outputs
+from meshfold.mesh.work.progress_notes import ProgressNotes
 from meshfold.mesh.work.roster import Roster
 from meshfold.mesh.work.shuffle import STOPPED_WINDOW_BYTES, WINDOW_BYTES
 from meshfold.mesh.work.task import TaskSpec, incomplete_input
@@ -54,7 +55,7 @@ class TaskStatus:
     :param counters: since the task was first declared. Events that it has `read` and `published`. Only if there are any:
         calls that `failed`; events that were `missed` in the store, `recovered` later, `refused` as invalid, or had `no_key`;
         `lost_commits`; dead letters that were `redriven`, `discarded` or made room for newer ones (`dead_dropped`); events
-        that were `skipped`; `states_dropped` by `afresh`
+        that were `skipped`; `states_dropped` by `afresh`. The shuffle also has the number of `partitions` that get events
     """
 
     name: str
@@ -102,25 +103,28 @@ class Work(Supervised):
         self._taking_part = self._scope.child("taking part")
         self._roster = Roster(voters, me.name, [spec.name for spec in specs])
         self._wake = asyncio.Event()
-        self._candidacies: dict[str, Candidacy] = {}
-        for spec in specs:
-            candidate = Candidate(spec.name.election, electorate, me.clock.physical, lease_s)
-            copy = LocalCopy(me, self._taking_part, self._log, durable.committer.store, spec.name.journal)
-            self._candidacies[spec.name.task] = Candidacy(
+
+        def candidacy(spec: TaskSpec) -> Candidacy:
+            return Candidacy(
                 me,
                 keyring,
                 records,
                 self._taking_part,
                 self._log,
                 spec,
-                candidate,
+                Candidate(spec.name.election, electorate, me.clock.physical, lease_s),
                 self._roster,
                 self._outboxes,
-                copy,
+                LocalCopy(me, self._taking_part, self._log, durable.committer.store, spec.name.journal),
                 turns,
                 self._wake.set,
                 is_alone=len(specs) == 1,
             )
+
+        self._new_candidacy = candidacy
+        #: replaced, not changed, because other threads read it
+        self._candidacies = {spec.name.task: candidacy(spec) for spec in specs}
+        self._progress = ProgressNotes(self._log, self._candidacies[specs[0].name.task].progress)
         self._campaigns: dict[str, asyncio.Task[object]] = {}
         self._taking_part.defer(self._withdraw)
         self._taking_part.spawn_threadsafe("following the roster", self._take_part)
@@ -185,8 +189,12 @@ class Work(Supervised):
                     await self._declare_routes()
                     await self._outboxes.open()
                     for candidacy in self._candidacies.values():
-                        await candidacy.load()
+                        await self._prepare(candidacy)
+                    await self._adopt_idle_partitions()
+                    self._taking_part.spawn("telling the voters", self._progress.run())
                     declared = True
+                elif self._roster.has_strangers:
+                    await self._adopt_idle_partitions()
                 await self._report(self._ttl_s)
                 self._follow_roster()
                 self._taking_part.clear("waiting")
@@ -202,15 +210,29 @@ class Work(Supervised):
         for route in self._inputs:
             if (stored := await self._log.state(route)) is not None and stored.contract == "latest":
                 raise incomplete_input(route)
-        kept = dict.fromkeys(self._outputs, self._keep)
-        for spec in self._specs:
-            kept[spec.name.journal] = Retention(None, journal_bytes(spec))
-            if spec.name.inbox in spec.inputs:
-                kept[spec.name.inbox] = Retention(
-                    None, STOPPED_WINDOW_BYTES + WINDOW_BYTES + spec.state_bytes
-                )
-        for route, retention in kept.items():
-            await self._log.declare(route, "effectively_once", retention)
+        for route in self._outputs:
+            await self._log.declare(route, "effectively_once", self._keep)
+
+    async def _prepare(self, candidacy: Candidacy) -> None:
+        spec = candidacy.spec
+        await self._log.declare(spec.name.journal, "effectively_once", Retention(None, journal_bytes(spec)))
+        if spec.name.inbox in spec.inputs:
+            inbox_bytes = STOPPED_WINDOW_BYTES + WINDOW_BYTES + spec.state_bytes
+            await self._log.declare(spec.name.inbox, "effectively_once", Retention(None, inbox_bytes))
+        await candidacy.load()
+
+    async def _adopt_idle_partitions(self) -> None:
+        """Become a candidate for the further partitions that another version has declared."""
+        while (extended := self._specs[0].with_idle_partition) is not None:
+            specs = extended()
+            if await self._log.state(specs[-1].name.journal) is None:
+                return
+            candidacy = self._new_candidacy(specs[-1])
+            await self._prepare(candidacy)
+            self._specs = specs
+            self._candidacies[specs[0].name.task].spec = specs[0]
+            self._candidacies = {**self._candidacies, specs[-1].name.task: candidacy}
+            self._roster.extend([spec.name for spec in specs])
 
     async def _report(self, ttl_s: float) -> None:
         await self._roster.exchange(
@@ -234,6 +256,7 @@ class Work(Supervised):
     async def _withdraw(self) -> None:
         with contextlib.suppress(MeshfoldError):
             await self._report(0.0)
+        await self._progress.finish()
 
 
 def _each_once(groups: Iterable[Iterable[Route[Any]]], *, but: Container[object]) -> list[Route[Any]]:

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import msgspec
 import typer
 from meshfold.core.concurrency.tasks import all_of
-from meshfold.core.errors import ConfigError, MeshfoldError
+from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.protocol.elections import WORK_LIST, WithTask
+from meshfold.ops.cli.confirmation import Yes, confirm
 from meshfold.ops.cli.options import Invocation, on_mesh
 
 if TYPE_CHECKING:
@@ -142,14 +143,13 @@ def purge(
     call: Invocation,
     name: Name,
     dead: Annotated[bool, typer.Option("--dead", help="remove only the dead letters")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="confirm that the jobs are lost")] = False,
+    yes: Yes = False,
 ) -> None:
     """Remove all jobs of a queue, with its dead letters and the jobs that wait in its route.
 
     Example: meshfold queue purge thumbnails --yes
     """
-    if not yes:
-        what = "dead letter" if dead else "job"
-        raise ConfigError(f"this removes every {what} of {name}", fix="confirm it with --yes", item="--yes")
+    what = "dead letter" if dead else "job"
+    confirm(f"this removes every {what} of {name}", yes=yes)
     count = call.run(lambda node: node.admin.queue(name).purge(ASK_S, only_dead=dead))
     call.emit({"queue": name, "purged": count}, lambda _: [f"jobs removed from {name}: {count}"])

@@ -31,7 +31,9 @@ from meshfold.mesh.protocol.readers import (
     NameReader,
     ReaderRow,
 )
+from meshfold.ops.cli.confirmation import Yes, confirm
 from meshfold.ops.cli.options import Invocation, on_mesh
+from meshfold.ops.cli.store_times import RewindTo, rewind_ns, time_ns
 
 if TYPE_CHECKING:
     from meshfold.mesh import Node
@@ -211,16 +213,6 @@ def show(
     raise typer.Exit(ExitCode.DOES_NOT_HOLD if event and not reader.dead_letters else ExitCode.HOLDS)
 
 
-def _time_ns(text: str) -> int:
-    try:
-        time = datetime.fromisoformat(text)
-    except ValueError:
-        time = None
-    if time is None or time.tzinfo is None or not 0 <= time.timestamp() < 2**33:
-        raise ConfigError(f"--to {text!r} is not a time", fix="write it as 2030-01-31T08:00Z", item="to")
-    return int(time.timestamp() * 10**6) * 1000
-
-
 def _order(
     call: Invocation,
     reader: tuple[str, str, str | None],
@@ -262,10 +254,11 @@ def skip(
     route: OfRoute = None,
     to: Annotated[str, typer.Option("--to", help="`now`, or a time such as 2030-01-31T08:00Z")] = "",
     event: Annotated[str, typer.Option("--event", help="only this event, which becomes a dead letter")] = "",
+    yes: Yes = False,
 ) -> None:
     """Let a reader pass one event, or all that were stored before a time. A reader that is off does it at its next start.
 
-    Example: meshfold reader skip office save --to now
+    Example: meshfold reader skip office save --to now --yes
     """
     if bool(to) == bool(event):
         raise ConfigError(
@@ -273,7 +266,10 @@ def skip(
         )
     if event:
         parse_event_id(event)
-    _order(call, (node, name, route), "skip", None if to in ("", "now") else _time_ns(to), event)
+    since_ns = None if to in ("", "now") else time_ns(to)
+    if to:
+        confirm(f"the reader {name} will never get the events that it skips", yes=yes)
+    _order(call, (node, name, route), "skip", since_ns, event)
 
 
 @app.command()
@@ -283,22 +279,26 @@ def rewind(
     node: NodeName,
     name: Name,
     route: OfRoute = None,
-    to: Annotated[str, typer.Option("--to", help="`first`, or a time such as 2030-01-31T08:00Z")] = "first",
+    to: RewindTo = "first",
+    yes: Yes = False,
 ) -> None:
     """Let a reader read the stored events again. With `effectively_once`, the operators behind it begin with an empty state.
 
-    Example: meshfold reader rewind office save
+    Example: meshfold reader rewind office save --yes
     """
-    _order(call, (node, name, route), "rewind", 0 if to == "first" else _time_ns(to))
+    since_ns = rewind_ns(to)
+    confirm(f"the reader {name} will get events that it has had before", yes=yes)
+    _order(call, (node, name, route), "rewind", since_ns)
 
 
 @app.command()
 @on_mesh
-def reset(call: Invocation, node: NodeName, name: Name, route: OfRoute = None) -> None:
+def reset(call: Invocation, node: NodeName, name: Name, route: OfRoute = None, yes: Yes = False) -> None:
     """Let a reader begin as a new one: where its `since` says, without dead letters, and with an empty state.
 
-    Example: meshfold reader reset office save
+    Example: meshfold reader reset office save --yes
     """
+    confirm(f"the reader {name} will lose its position, its state and its dead letters", yes=yes)
     _order(call, (node, name, route), "reset")
 
 
@@ -344,12 +344,18 @@ def redrive(
 @app.command()
 @on_mesh
 def discard(
-    call: Invocation, node: NodeName, name: Name, route: OfRoute = None, event: Events = None
+    call: Invocation,
+    node: NodeName,
+    name: Name,
+    route: OfRoute = None,
+    event: Events = None,
+    yes: Yes = False,
 ) -> None:
     """Remove dead letters for good; exit code 1 if a named one is not among them.
 
-    Example: meshfold reader discard office save
+    Example: meshfold reader discard office save --yes
     """
+    confirm(f"this removes dead letters of the reader {name}", yes=yes)
     _change_letters(call, (node, name, route), "discard", event)
 
 

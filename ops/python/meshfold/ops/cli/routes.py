@@ -41,6 +41,7 @@ from meshfold.mesh.protocol.store import (
     WantedRetention,
 )
 from meshfold.ops.cli.ask_all import exit_code, unanswered
+from meshfold.ops.cli.confirmation import Yes, confirm
 from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.lookup.answers import require_answer
 from meshfold.ops.lookup.routes import (
@@ -215,9 +216,7 @@ def keep(
     size: Annotated[str | None, typer.Option("--bytes", help="their size, such as 64MiB")] = None,
     events: Annotated[int | None, typer.Option("--events", min=0, help="their number; 0 is no limit")] = None,
     unpin: Annotated[bool, typer.Option("--unpin", help="let `share` lengthen the retention again")] = False,
-    yes: Annotated[
-        bool, typer.Option("--yes", help="confirm that events beyond the limits are lost")
-    ] = False,
+    yes: Yes = False,
 ) -> None:
     """Set the retention of a durable route, and pin it, so that no `share` changes it. Limits that you leave out stay.
 
@@ -249,10 +248,8 @@ def keep(
         is_shorter = msgspec.structs.astuple(retention.longest(state.retention)) != msgspec.structs.astuple(
             retention
         )
-        if is_shorter and not yes:
-            raise ConfigError(
-                f"this can remove stored events of {route}", fix="confirm it with --yes", item="--yes"
-            )
+        if is_shorter:
+            confirm(f"this can remove stored events of {route}", yes=yes)
         return await node.query(DURABLE_KEEP, Keep(address, None if unpin else retention))
 
     call.emit(call.run(change), lambda retention: [f"{route} is kept {retention.text}"])
@@ -263,17 +260,14 @@ def keep(
 def purge(
     call: Invocation,
     route: RouteText,
-    yes: Annotated[bool, typer.Option("--yes", help="confirm that its events are lost")] = False,
+    yes: Yes = False,
 ) -> None:
     """Remove all stored events of a durable route, and free its space. Stop its producers first.
 
     Example: meshfold route purge edge/line/counts --yes
     """
     Address.parse(route)
-    if not yes:
-        raise ConfigError(
-            f"this removes every stored event of {route}", fix="confirm it with --yes", item="--yes"
-        )
+    confirm(f"this removes every stored event of {route}", yes=yes)
     call.emit(
         call.run(lambda node: node.query(DURABLE_PURGE, Purge(route))),
         lambda purged: [f"removed about {purged.events} events of {purged.route}"],

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Awaitable, Callable
-from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple
 
 import typer
 from meshfold.core.concurrency.tasks import all_of
@@ -21,7 +20,9 @@ from meshfold.mesh.protocol.work import (
     ShowTask,
     TaskSnapshot,
 )
+from meshfold.ops.cli.confirmation import Yes, confirm
 from meshfold.ops.cli.options import Invocation, on_mesh
+from meshfold.ops.cli.store_times import RewindTo, rewind_ns
 from meshfold.ops.lookup.answers import require_answer
 
 if TYPE_CHECKING:
@@ -32,31 +33,45 @@ __all__ = ("app",)
 app = typer.Typer(no_args_is_help=True, help="Work that fails over: singletons and partitions.")
 Name = Annotated[str, typer.Argument(help="the name of the work")]
 Events = Annotated[list[str] | None, typer.Option("--event", help="the id of a dead letter; default: all")]
-Yes = Annotated[bool, typer.Option("--yes", help="confirm it")]
 #: Long enough for a takeover.
 ASK_S = 8.0
 #: The tasks that read the inputs of a work.
 FIRST_TASKS = ("main", "shuffle", "queue")
 
 
+class SilentTask(Record, frozen=True):
+    """A task that has not answered."""
+
+    work: str
+    task: str
+    why: str
+    #: the most events that it is behind, by what it has last told the voters. None if that is not known
+    behind: int | None
+
+
 class WorkListing(Record, frozen=True):
-    """The tasks that have answered, and a text for each other one that has a saved state."""
+    """The tasks that have answered, and the other ones that have a saved state."""
 
     tasks: list[TaskSnapshot]
-    off: list[str]
+    off: list[SilentTask]
 
 
-async def _tasks(node: Node, work: str | None) -> dict[tuple[str, str], bool]:
-    """Return the work and the name of each task, and whether it runs.
+class _Known(NamedTuple):
+    runs: bool
+    behind: int | None
+
+
+async def _tasks(node: Node, work: str | None) -> dict[tuple[str, str], _Known]:
+    """Return the work and the name of each task, and what the reports say of it.
 
     :raises ConfigError: if there is no such work
     """
     reports = require_answer(await node.inspector.reports()).answers.values()
-    saved = [
-        saved.task.rpartition("/") for report in reports if report.voter for saved in report.voter.saved_tasks
-    ]
-    tasks = {(name, task): False for name, _, task in saved}
-    tasks |= {(row.work, row.task): True for report in reports for row in report.work}
+    running = [(row.work, row.task) for report in reports for row in report.work]
+    tasks = dict.fromkeys(running, _Known(True, None))
+    for saved in (saved for report in reports if report.voter for saved in report.voter.saved_tasks):
+        name, _, task = saved.task.rpartition("/")
+        tasks[name, task] = _Known((name, task) in running, saved.behind)
     chosen = {name: tasks[name] for name in sorted(tasks, key=_order) if work in (None, name[0])}
     if work is not None and not chosen:
         raise ConfigError(f"there is no work named {work!r}", fix="`meshfold work ls` lists all", item="NAME")
@@ -69,24 +84,30 @@ def _order(name: tuple[str, str]) -> tuple[str, bool, int, str]:
 
 
 async def _listing(node: Node, work: str | None = None, event: str | None = None) -> WorkListing:
-    async def ask(name: tuple[str, str], runs: bool) -> TaskSnapshot | str:
+    async def ask(name: tuple[str, str], known: _Known) -> TaskSnapshot | SilentTask:
         try:
-            if runs:
+            if known.runs:
                 return await node.admin.task(*name).ask(TASK_SHOW, ShowTask(*name, event), ASK_S)
         except MeshfoldError as error:
-            return f"{'/'.join(name)}: {error.what}"
-        return f"{'/'.join(name)}: no node runs it"
+            return SilentTask(*name, error.what, known.behind)
+        return SilentTask(*name, "no node runs it", known.behind)
 
-    answers = await all_of(ask(name, runs) for name, runs in (await _tasks(node, work)).items())
+    answers = await all_of(ask(name, known) for name, known in (await _tasks(node, work)).items())
     return WorkListing(
-        [answer for answer in answers if not isinstance(answer, str)],
-        [answer for answer in answers if isinstance(answer, str)],
+        [answer for answer in answers if isinstance(answer, TaskSnapshot)],
+        [answer for answer in answers if isinstance(answer, SilentTask)],
     )
 
 
+def _silent_line(task: SilentTask) -> str:
+    behind = "" if task.behind is None else f"; events that it is behind: at most {task.behind}"
+    return f"{task.work}/{task.task}: {task.why}{behind}"
+
+
 def _table(listing: WorkListing) -> list[str]:
+    off = [_silent_line(task) for task in listing.off]
     if not listing.tasks:
-        return listing.off or ["there is no work"]
+        return off or ["there is no work"]
     lines = [f"{'TASK':<32} {'NODE':<16} {'BEHIND':>10} {'DEAD':>6} {'MISSED':>8}"]
     for task in listing.tasks:
         behind = "?" if task.behind is None else task.behind
@@ -94,7 +115,7 @@ def _table(listing: WorkListing) -> list[str]:
         lines.append(
             f"{f'{task.work}/{task.task}':<32} {task.node:<16} {behind:>10} {task.dead:>6} {missed:>8}"
         )
-    return lines + listing.off
+    return lines + off
 
 
 def _with_letters(listing: WorkListing) -> list[str]:
@@ -170,14 +191,9 @@ def discard(call: Invocation, name: Name, event: Events = None, yes: Yes = False
 
     Example: meshfold work discard means --yes
     """
-    _confirm(f"this removes dead letters of {name}", yes=yes)
+    confirm(f"this removes dead letters of {name}", yes=yes)
     count = call.run(_changing_letters(name, "discard", event or None))
     call.emit({"work": name, "discarded": count}, lambda _: [f"dead letters removed from {name}: {count}"])
-
-
-def _confirm(what: str, *, yes: bool) -> None:
-    if not yes:
-        raise ConfigError(what, fix="confirm it with --yes", item="--yes")
 
 
 def _moving(
@@ -198,7 +214,7 @@ def skip(call: Invocation, name: Name, yes: Yes = False) -> None:
 
     Example: meshfold work skip means --yes
     """
-    _confirm(f"{name} will never get the events that it has not read", yes=yes)
+    confirm(f"{name} will never get the events that it has not read", yes=yes)
     count = call.run(_moving(name, "skip"))
     skipped = "an unknown number of" if count is None else count
     call.emit({"work": name, "skipped": count}, lambda _: [f"{name} has skipped {skipped} events"])
@@ -209,26 +225,17 @@ def skip(call: Invocation, name: Name, yes: Yes = False) -> None:
 def rewind(
     call: Invocation,
     name: Name,
-    to: Annotated[str, typer.Option("--to", help="`first`, or a time such as 2030-01-01T08:00Z")] = "first",
+    to: RewindTo = "first",
     yes: Yes = False,
 ) -> None:
     """Empty the operators, and read the stored events again. Their results are published as new events.
 
     Example: meshfold work rewind means --to first --yes
     """
-    since_ns = _since_ns(to)
-    _confirm(f"{name} will lose its state, and publish its results again", yes=yes)
+    since_ns = rewind_ns(to)
+    confirm(f"{name} will lose its state, and publish its results again", yes=yes)
     call.run(_moving(name, "rewind", since_ns))
     call.emit({"work": name, "to": to}, lambda _: [f"{name} reads again, from {to}"])
-
-
-def _since_ns(text: str) -> int:
-    try:
-        return 0 if text == "first" else max(0, int(datetime.fromisoformat(text).timestamp() * 1e9))
-    except ValueError:
-        raise ConfigError(
-            f"--to {text!r} is not a time", fix="write first, or 2030-01-01T08:00Z", item="--to"
-        ) from None
 
 
 @app.command()
@@ -238,6 +245,6 @@ def reset(call: Invocation, name: Name, yes: Yes = False) -> None:
 
     Example: meshfold work reset means --yes
     """
-    _confirm(f"{name} will lose its state and its dead letters, and publish its results again", yes=yes)
+    confirm(f"{name} will lose its state and its dead letters, and publish its results again", yes=yes)
     call.run(_moving(name, "reset"))
     call.emit({"work": name}, lambda _: [f"{name} begins anew"])

@@ -19,7 +19,7 @@ import msgspec
 
 from meshfold.consensus import RaftLog
 from meshfold.mesh.member.work_names import JOURNALS
-from meshfold.mesh.protocol.store import Anchor, Retention, Writer
+from meshfold.mesh.protocol.store import Anchor, Retention, TaskProgress, Writer
 from meshfold.mesh.voter.credential_renewal import GRANTS, logged_grant
 from meshfold.mesh.voter.policy_store import POLICY_KEY
 from meshfold.mesh.voter.store.usage import RouteUsage
@@ -133,6 +133,10 @@ class StoreCatalog:
         """The writers of a route, by hex tag."""
         return self._all(f"writer/{address}/", Writer)
 
+    def progress(self, journal: str) -> TaskProgress | None:
+        """How far the task with a journal has read, as it has last told."""
+        return self._get(f"progress/{journal}", TaskProgress)
+
     def capacity_bytes(self) -> int:
         """What the broker could hold when that was measured last; 0 if it never was."""
         return self._get("capacity", int) or 0
@@ -188,6 +192,10 @@ class StoreCatalog:
         """Save a writer of a route."""
         await self._put(f"writer/{address}/{tag.hex()}", writer)
 
+    async def put_progress(self, progress: TaskProgress) -> None:
+        """Save how far a task has read."""
+        await self._put(f"progress/{progress.journal}", progress)
+
     async def put_capacity(self, size_bytes: int) -> None:
         """Save what the broker can hold."""
         await self._put("capacity", size_bytes)
@@ -203,5 +211,5 @@ class StoreCatalog:
     async def remove(self, address: str) -> None:
         """Remove all records of a route."""
         writers = [f"writer/{address}/{tag}" for tag in self.writers(address)]
-        for key in (*writers, f"usage/{address}", f"route/{address}"):
+        for key in (*writers, f"progress/{address}", f"usage/{address}", f"route/{address}"):
             await self._log.delete(PREFIX + key)

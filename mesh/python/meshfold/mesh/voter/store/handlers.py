@@ -23,7 +23,6 @@ from meshfold.mesh.member.enrolment.link_grants import carried, carries
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.member.work_names import JOURNALS, TaskName
 from meshfold.mesh.protocol.call import Nothing
 from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX, ROUTES_MAX
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
@@ -83,6 +82,7 @@ from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.schemas import admit_schema, description_of
 from meshfold.mesh.voter.store.scrubber import Scrubber
 from meshfold.mesh.voter.store.stream import StoreStream
+from meshfold.mesh.voter.store.task_lags import TaskLags
 from meshfold.mesh.voter.store.usage import RouteUsage
 from meshfold.security import Identity
 from meshfold.security.capability import matches, pattern_covers
@@ -142,6 +142,7 @@ class StoreHandlers:
         handlers.serve(DURABLE_PURGE, self.purge)
         handlers.serve(DURABLE_STORE, self.store)
         ReaderRecords(trust.book, records.audit, handlers, log, self._require, self._state)
+        self.task_lags = TaskLags(handlers, self._catalog, self._require, self._state)
 
     def start(self, scope: Scope) -> None:
         """Keep the stream from now on, whenever this voter leads."""
@@ -448,12 +449,6 @@ class StoreHandlers:
                 )
                 await ledger.remove(address.text)
         return Purged(address.short, state.events, state.size_bytes)
-
-    def journals(self) -> list[str]:
-        """Return the addresses of the journals of all tasks if this voter leads. Other voters may be behind."""
-        if self._catalog.leading_term() is None:
-            return []
-        return list(filter(TaskName.of_journal, self._catalog.addresses(JOURNALS)))
 
     async def store(self, sender: Identity, query: Nothing) -> StoreSummary:
         """Answer `durable_store`: the stream's settings and size."""
