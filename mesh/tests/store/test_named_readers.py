@@ -142,6 +142,9 @@ async def test_a_reader_that_is_off_is_listed_with_its_lag_and_skips_at_its_next
     assert (await listed(mesh)).items() >= {"running": False, "behind": 7}.items()
 
     assert "as soon as it runs" in (await mesh.command("reader skip office billing --to now --yes")).out
+    assert (
+        "has not done its skip" in (await mesh.command("reader reset office billing --yes", check=False)).err
+    )
     await stored(edge, range(12, 14))
     assert await rest(mesh) == [12, 13]
     assert (await listed(mesh)).items() >= {"order": None, "behind": 0}.items()
@@ -165,9 +168,20 @@ async def test_a_running_reader_is_rewound_to_a_time_and_reset(mesh: SimulatedMe
         ("reset office billing", [4]),
     ):
         events.clear()
-        assert "has done" in (await mesh.command(f"reader {command}")).out
+        assert "has done" in (await mesh.command(f"reader {command} --yes")).out
         await mesh.advance(2)
         assert values(events) == again
+
+
+async def test_a_rewind_never_moves_a_reader_forward(mesh: SimulatedMesh) -> None:
+    edge, _ = await mesh.start("edge", "office")
+    await stored(edge, range(2))
+    assert await rest(mesh) == [0, 1]
+    await mesh.stop("office")
+    await stored(edge, range(2, 4))
+    await mesh.advance(5)
+    await mesh.command(f"reader rewind office billing --yes --to {datetime.now(UTC).isoformat()}")
+    assert await rest(mesh) == [2, 3]
 
 
 async def test_an_event_that_always_fails_can_be_skipped_alone(mesh: SimulatedMesh) -> None:
@@ -184,6 +198,8 @@ async def test_an_event_that_always_fails_can_be_skipped_alone(mesh: SimulatedMe
     await shared.reached("stored")
     await mesh.until(lambda: handler.counters["handled"] == 4)
     assert bridge.counters["dead_letters"] == handler.counters["dead_letters"] == 1
+    too_late = await mesh.command(f"reader skip office divide --event {events[0].id}", check=False)
+    assert (too_late.code, "has finished the event" in too_late.out) == (1, True)
     for name in ("billing", "divide"):
         await mesh.command(f"reader discard office {name} --yes")
     assert not (await mesh.status()).problems

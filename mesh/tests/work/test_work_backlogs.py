@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -205,6 +206,68 @@ async def test_commands_skip_a_backlog_and_read_it_again(plant: Plant, partition
     await mesh.advance(5)
     listing = await mesh.command("work ls", check=False)
     assert "no node runs it; events that it is behind: at most 5" in listing.out
+
+
+async def test_a_rewind_never_moves_forward_and_replaces_dead_letters(plant: Plant) -> None:
+    mesh = plant.mesh
+    mesh.allow_failures("ZeroDivisionError")
+    broken = {2}
+
+    def check(number: int) -> int:
+        time.sleep(1)
+        return 1 // 0 if number in broken else number
+
+    await plant.workers(singleton(doubling(check)))
+    await plant.store([1, 2, 3])
+    await plant.has([2, 6])
+    broken.clear()
+    await mesh.command("work rewind sums --yes")
+    await plant.has([2, 6, 2, 4, 6])
+    assert not await plant.dead_letters()
+    for number in range(10, 20):
+        await plant.store([number])
+    assert (await mesh.command("work rewind sums --yes --to 2099-01-01T00:00Z", check=False)).code == 2
+    await mesh.command(f"work rewind sums --yes --to {datetime.now(UTC).isoformat()}")
+    await mesh.until(lambda: set(plant.results) >= set(range(20, 40, 2)))
+
+
+async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter(plant: Plant) -> None:
+    mesh = plant.mesh
+    mesh.allow_failures("ZeroDivisionError")
+    broken = {2}
+
+    def build(graph: Graph) -> None:
+        checked = graph.pipe(NUMBERS).map(lambda number: 1 // 0 if number in broken else number)
+        checked.window(width=2 * 10**9, aggregate=len).into(RESULTS)
+
+    await plant.workers(singleton(build))
+    await plant.store([1, 2])
+    await mesh.advance(5)
+    await plant.store([3])
+    await plant.has([1])
+    broken.clear()
+    await mesh.command("work redrive sums")
+    await mesh.advance(2)
+    (letter,) = await plant.dead_letters()
+    assert "after its window had closed" in letter["reason"]
+    assert (await mesh.command("work ls --json")).json["tasks"][0]["counters"]["late"] == 1
+
+
+async def test_events_that_expire_while_the_work_is_off_are_counted_and_shown(plant: Plant) -> None:
+    mesh = plant.mesh
+    await plant.workers(singleton(doubling()))
+    await plant.store([1])
+    await plant.has([2])
+    await mesh.stop("w1")
+    await plant.store([2, 3])
+    await mesh.command(f"route keep {NUMBERS.text} --for 1m --yes")
+    await mesh.skip("10m")
+    await plant.store([4])
+    await mesh.restart("w1")
+    await plant.has([2, 8])
+    await mesh.advance(3)
+    assert (await mesh.command("work ls --json")).json["tasks"][0]["counters"]["missed"] == 2
+    assert "expired or were lost before sums/main" in (await mesh.command("status")).out
 
 
 async def test_a_skip_counts_what_it_leaves_out(plant: Plant) -> None:

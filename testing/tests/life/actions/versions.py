@@ -81,8 +81,10 @@ async def new_field(plant: Plant, dice: Random) -> None:
 async def new_field_worker_by_worker(plant: Plant, dice: Random) -> None:
     """The first new worker runs beside an old one for a good while."""
     await plant.deploy(plant.workers[0], schema="noted")
-    await plant.recover()
-    await plant.mesh.advance(LEASE_S)
+    # If the new one hosts the queue, the consumer of the old one waits for its upgrade, and `status` says so.
+    with plant.trouble("two versions"):
+        await plant.catch_up()
+        await plant.mesh.advance(LEASE_S)
     await _upgrade_schema(plant, "noted")
 
 

@@ -541,16 +541,7 @@ class Node(HandlesEvents):
         from meshfold.mesh.work.join import MeshJoinPlan
 
         start = self._running().failover.starter(lease, keep, keep_bytes)
-        return MeshJoinPlan(
-            name,
-            left,
-            right,
-            within=within,
-            partitions=partitions,
-            state_bytes=state_bytes,
-            afresh=afresh,
-            start=start,
-        )
+        return MeshJoinPlan(name, left, right, within, partitions, state_bytes, start, afresh=afresh)
 
     def queue(
         self,

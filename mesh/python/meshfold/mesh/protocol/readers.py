@@ -136,7 +136,7 @@ class NameReader(ChangeRequest, frozen=True):
 
 
 class GiveOrder(ChangeRequest, frozen=True):
-    """The query `reader_order`. It replaces an order that still waits."""
+    """The query `reader_order`. It is refused while another order waits."""
 
     reader: NameReader
     id: _Short

@@ -288,6 +288,11 @@ class Cursor:
             self._frozen = Position.decode(self.position().encode())
             self.progress = Progress()
 
+    def has_finished(self, event: str) -> bool:
+        """Return whether the position has the event with an id."""
+        producer, incarnation, route_tag, seq = parse_event_id(event)
+        return self.position().has(route_tag + producer + incarnation, seq, seq)
+
     def obey(self, order: ReaderOrder, *, refused: bool = False) -> None:
         """Continue where an order says. The open events are forgotten: the caller must not finish them any more.
 
@@ -308,9 +313,12 @@ class Cursor:
             self.discard(self.letters.all())
         elif order.event:
             begun.skipped = [*begun.skipped, order.event][-SKIPPED_MAX:]
-        elif order.kind == "rewind" or order.since_ns > max(position.anchor.time_ns, position.since_ns or 0):
-            exact = order.kind == "skip" or self.options.contract == "effectively_once"
-            begun = _SavedPlace(Position(since_ns=order.since_ns, missed=position.missed), exact, order.id)
+        elif order.kind == "rewind":
+            exact = self.options.contract == "effectively_once"
+            begun = _SavedPlace(position.rewound(order.since_ns), exact, order.id)
+            self._seeking = None
+        elif order.since_ns > max(position.anchor.time_ns, position.since_ns or 0):
+            begun = _SavedPlace(Position(since_ns=order.since_ns, missed=position.missed), True, order.id)
             self._seeking = None
         self._begun = begun
         self._frozen = None

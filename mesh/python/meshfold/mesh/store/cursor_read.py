@@ -92,6 +92,10 @@ class CursorRead(DurableRead):
                 for subject in ("order", "schema"):
                     self._scope.clear(subject)
                 await self._obey(order)
+                if order.event and self.cursor.has_finished(order.event):
+                    self.refusal = (
+                        f"the reader {self.options.name} has finished the event {order.event} already"
+                    )
                 self._follower = self.cursor.follower
             await first_of(self._follow(), self.registration.wait())
 

@@ -193,6 +193,11 @@ class Position(msgspec.Struct, array_like=True):
             return None
         return max(0, state.expired_events + state.events - passed.events)
 
+    def rewound(self, since_ns: int) -> Position:
+        """Return where a reader continues that is to read again from a time. That is never ahead of where it is."""
+        next_ns = self.anchor.time_ns + 1 if self.anchor.seq else self.since_ns or 0
+        return Position(since_ns=min(since_ns, next_ns), missed=self.missed)
+
     def merge(self, other: Position) -> None:
         """Add the event numbers of another position."""
         for source, theirs in other.sources.items():

@@ -98,6 +98,8 @@ class Candidacy:
         #: when its problem may end, by the clock of the event loop
         self._problem_until = 0.0
         self._is_outdated = False
+        #: the events that the task had missed before this node's last term
+        self._missed_before = 0
 
     async def load(self) -> None:
         """Remember the last commit of an earlier run of this node. Raises as `LocalCopy.load`."""
@@ -111,6 +113,8 @@ class Candidacy:
             self._scope.clear(self.spec.name.election)
             self._is_outdated &= term is None
         if term is not None:
+            if term.counters.get("missed", 0) > self._missed_before:
+                self._report_missed()
             return TaskReport(
                 term.lease.token.number, self._memory.number, False, term.counters, self._is_outdated
             )
@@ -119,6 +123,15 @@ class Candidacy:
         if self._roster.holder(task) is not None:
             self._behind_since = None
         return TaskReport(0, self._memory.number, self._behind_since is not None, {}, self._is_outdated)
+
+    def _report_missed(self) -> None:
+        name = self.spec.name
+        self._records.problems.report(
+            f"missed {name.text}",
+            f"events expired or were lost before {name.text} had read them (this is shown until the node restarts)",
+            fix="`meshfold work ls` counts them; keep more, or read sooner",
+            severity="warning",
+        )
 
     def progress(self) -> TaskProgress | None:
         """Return how far the last commit of this node has read. None if that is not known. Raises as `TaskHead.of`."""
@@ -193,6 +206,7 @@ class Candidacy:
                 self.term = Term(
                     self._me, self._keyring, log, lease, journal, graph, inputs, runner, self._outputs
                 )
+                self._missed_before = graph.counters["missed"]
                 self._started()
                 try:
                     with self._records.recorder.including(graph.graph):

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from meshfold._native import pack_events, redact, unpack_events
 from meshfold.core import Event, Route, Schema
+from meshfold.core.model.ids import parse_event_id
 from meshfold.mesh.protocol.queues import REASON_CHARS_MAX, DeadJob
 
 __all__ = ("DEAD_BYTES_MAX", "DeadLetters", "Letter", "dead_bytes_within")
@@ -67,6 +68,14 @@ class DeadLetters:
         self._size = sum(map(len, self._letters.values()))
         #: an ordered set of the letters that the task is to take again
         self._redriven = dict.fromkeys(saved.get(_REDRIVEN, b"").decode().splitlines())
+        #: by producer and incarnation: no letter has a higher event number
+        self._highest: dict[tuple[bytes, bytes], int] = {}
+        for name in self._letters:
+            self._note_number(self._about(name).job)
+
+    def _note_number(self, event_id: str) -> None:
+        producer, incarnation, _, seq = parse_event_id(event_id)
+        self._highest[producer, incarnation] = max(seq, self._highest.get((producer, incarnation), 0))
 
     def __len__(self) -> int:
         return len(self._letters)
@@ -88,6 +97,7 @@ class DeadLetters:
         data = msgspec.msgpack.encode(_Saved(about, schema, event.route.address, packed))
         self._letters[f"{_PREFIX}{self._number:016}"] = data
         self._size += len(data)
+        self._note_number(event.id)
         before = len(self)
         while len(self) > DEAD_MAX or self._size > self._bytes_max:
             self._drop(next(iter(self._letters)))
@@ -105,6 +115,13 @@ class DeadLetters:
             if taken(self._letter(name)):
                 self._drop(name)
         return before - len(self)
+
+    def remove_those_of(self, events: Sequence[Event[Any]]) -> None:
+        """Remove the letters of events that are read again after a rewind. They are consecutive events of one producer."""
+        if events and events[0].seq <= self._highest.get((events[0].producer, events[0].incarnation), -1):
+            ids = {event.id for event in events}
+            for name in [name for name in self._letters if self._about(name).job in ids]:
+                self._drop(name)
 
     def redrive(self, chosen: Callable[[Letter], bool]) -> int:
         """Have the task take some letters again. Return their number."""
@@ -133,6 +150,8 @@ class DeadLetters:
     def _drop(self, name: str) -> None:
         data = self._letters.pop(name)
         self._redriven.pop(name, None)
+        if not self._letters:
+            self._highest.clear()
         self._size -= len(data)
         schema = _DECODER.decode(data).schema
         self._uses[schema] -= 1

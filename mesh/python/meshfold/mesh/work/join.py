@@ -25,12 +25,12 @@ class MeshJoinPlan:
         name: str,
         left: JoinInput,
         right: JoinInput,
-        *,
         within: int | None,
         partitions: int,
         state_bytes: int,
-        afresh: bool,
         start: Callable[[Sequence[TaskSpec]], Work],
+        *,
+        afresh: bool,
     ) -> None:
         self.name = name
         self.left = left

@@ -114,6 +114,7 @@ class OperatorsTask(Task):
         self._wiring = wiring
         self._routes = dict.fromkeys((*wiring.routes, *wiring.outputs))
         self._failures = 0
+        self._late = 0
         wiring.build(self._graph)
         self._operators = SavedOperators(self._graph, context.saved, afresh=wiring.afresh)
         if self._operators.dropped:
@@ -144,6 +145,10 @@ class OperatorsTask(Task):
             for event in events:
                 if event.seq in failed:
                     self.bury(event, route.schema.description, failed[event.seq])
+
+    def late_events(self) -> int:
+        """Return how many events its operators have dropped as late since it was made."""
+        return sum(operator.dropped.get("late", 0) for operator in self._graph.operators())
 
     def clear(self, clearing: Clearing) -> None:
         """Save no operator any more."""
@@ -176,6 +181,9 @@ class OperatorsTask(Task):
                 _log.warning("%s, failure %d: %s: %s", self._graph.name, count, *last[-1])
             self._counters["failed"] += count - self._failures
             self._failures = count
+        if (late := self.late_events()) > self._late:
+            self._counters["late"] += late - self._late
+            self._late = late
         if self._wiring.measure is not None:
             for name, value in self._wiring.measure(self._graph).items():
                 self._counters[name] = value

@@ -96,6 +96,10 @@ class Task(ABC):
         if dropped := self._context.dead.add(event, description, "", reason):
             self._context.counters["dead_dropped"] += dropped
 
+    def late_events(self) -> int:
+        """Return how many events its operators have dropped as late since it was made."""
+        return 0
+
     def has_room(self) -> bool:
         """Whether `take` may be called."""
         return True

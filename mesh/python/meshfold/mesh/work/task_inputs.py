@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
@@ -23,6 +23,7 @@ from meshfold.mesh.protocol.store import Anchor, RouteState
 from meshfold.mesh.store import DurableLog, Follower, Position
 from meshfold.mesh.store.accounts import Accounts
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.work.dead_letters import Letter
 from meshfold.mesh.work.packed import converted_pieces
 from meshfold.mesh.work.task import FRAME_BYTES, Piece, TaskSpec, incomplete_input, waiting_for_program
 from meshfold.mesh.work.task_graph import TaskGraph
@@ -31,6 +32,16 @@ __all__ = ("TaskInputs",)
 
 #: Batches of which a part is done. There is more than one only if a broker that was refilled has changed their order.
 BEGUN_MAX: Final = 8
+TOO_LATE: Final = (
+    "it was redriven after its window had closed: `meshfold work rewind` computes the windows anew"
+)
+
+
+class _Redriven(NamedTuple):
+    name: str
+    letter: Letter
+    #: `Task.late_events` before it was taken
+    late_before: int
 
 
 @dataclass(slots=True)
@@ -72,8 +83,8 @@ class TaskInputs:
         self._intakes = {route: Intake(route, reject) for route in spec.inputs}
         self._accounts = {route: Accounts(route.text, clock.mono_ns()) for route in spec.inputs}
         self._in_hand: _InHand | None = None
-        #: the name of the dead letter that the last piece is from
-        self._letter: str | None = None
+        #: the dead letter that the last piece is from
+        self._redriven: _Redriven | None = None
         #: events without a key that are counted already
         self._unreadable = 0
 
@@ -114,9 +125,10 @@ class TaskInputs:
         :raises SchemaMismatch: from `waiting_for_program`
         :raises WiringError: if an input has snapshots
         """
-        self._letter = None
+        self._redriven = None
         if (redriven := self._graph.dead.next_redriven()) is not None:
-            self._letter, letter = redriven
+            self._redriven = _Redriven(*redriven, self._graph.task.late_events())
+            letter = self._redriven.letter
             return converted_pieces([letter.event], letter.description)[0]
         if self._in_hand is None:
             anchor = self.follower.position.anchor
@@ -126,6 +138,8 @@ class TaskInputs:
             in_hand = self._in_hand = _InHand(batch, anchor, deque())
             in_hand.pieces.extend(piece for piece in await self._pieces(batch) if piece.size)
             self._pass(in_hand, self._graph.head.begun.get(in_hand.name, 0))
+            for piece in in_hand.pieces:
+                self._graph.dead.remove_those_of(piece.events)
         return self._next_piece()
 
     def _next_piece(self) -> Piece | None:
@@ -133,8 +147,10 @@ class TaskInputs:
 
     def done(self, count: int) -> None:
         """Note that so much of the last piece is done."""
-        if self._letter is not None:
-            self._graph.dead.taken(self._letter)
+        if (redriven := self._redriven) is not None:
+            self._graph.dead.taken(redriven.name)
+            if self._graph.task.late_events() > redriven.late_before:
+                self._graph.task.bury(redriven.letter.event, redriven.letter.description, TOO_LATE)
         elif (in_hand := self._in_hand) is not None:
             begun = self._graph.head.begun
             begun[in_hand.name] = begun.get(in_hand.name, 0) + count

@@ -23,7 +23,6 @@ from meshfold.mesh.protocol.work import (
     TaskSnapshot,
 )
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.store import Position
 from meshfold.mesh.work.dead_letters import Letter
 from meshfold.mesh.work.packed import converted_pieces
 from meshfold.mesh.work.term import Term
@@ -117,15 +116,17 @@ class TaskServer:
         async with term.changing():
             head = term.state.head
             if head.command[0] != asked.request:
-                since_ns = asked.since_ns
+                position = term.inputs.position().rewound(asked.since_ns)
                 skipped: int | None = 0
                 if asked.action == "skip":
-                    since_ns = max((state.newest.time_ns + 1 for state in stored.values()), default=0)
+                    position.since_ns = max(
+                        (state.newest.time_ns + 1 for state in stored.values()), default=0
+                    )
                     skipped = term.inputs.behind(stored)
                     term.state.counters["skipped"] += skipped or 0
                 else:
                     term.state.clear("all" if asked.action == "reset" else "state")
-                term.move_to(Position(since_ns=since_ns, missed=term.inputs.position().missed))
+                term.move_to(position)
                 head.command = asked.request, skipped
             answer = TaskChanged(head.command[1])
         return answer

@@ -37,6 +37,7 @@ COUNTERS: Final = (
     "recovered",
     "refused",
     "no_key",
+    "late",
     "expired",
     "dead_dropped",
     "lost_commits",

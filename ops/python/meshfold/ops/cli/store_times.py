@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Annotated
 
 import typer
@@ -16,7 +16,7 @@ RewindTo = Annotated[str, typer.Option("--to", help="`first`, or a time such as 
 def time_ns(text: str) -> int:
     """Return a time in ns since 1970.
 
-    :raises ConfigError: if the text is not a time with a zone
+    :raises ConfigError: if the text is not a time with a zone, or in the future
     """
     try:
         time = datetime.fromisoformat(text)
@@ -24,6 +24,8 @@ def time_ns(text: str) -> int:
         time = None
     if time is None or time.tzinfo is None or not 0 <= time.timestamp() < 2**33:
         raise ConfigError(f"--to {text!r} is not a time", fix="write it as 2030-01-31T08:00Z", item="--to")
+    if time > datetime.now(UTC):
+        raise ConfigError(f"--to {text} is in the future", fix="check its time zone", item="--to")
     return int(time.timestamp() * 10**6) * 1000
 
 

@@ -156,12 +156,18 @@ class ReaderRecords:
 
     async def _give_order(self, sender: Identity, query: GiveOrder) -> Nothing:
         key, address = await self._find(sender, query.reader, query.kind)
-        since_ns = query.since_ns
-        if since_ns is None:
-            state = self._state(address.text)
-            since_ns = 0 if state is None else state.newest.time_ns + 1
+        state = self._state(address.text)
+        end_ns = 0 if state is None else state.newest.time_ns + 1
+        since_ns = end_ns if query.since_ns is None else min(query.since_ns, end_ns)
         order = ReaderOrder(query.id, query.kind, since_ns, query.event)
         async with self._ordering:
+            waiting = self._order(key)
+            if waiting is not None and waiting.id != order.id:
+                raise WiringError(
+                    f"the reader {query.reader.name} has not done its {waiting.kind} yet",
+                    fix="start it first, or withdraw that order with `meshfold reader forget`",
+                    item=query.reader.name,
+                )
             await self._log.put(ORDERS + key, msgspec.msgpack.encode(order))
         return NOTHING
 
