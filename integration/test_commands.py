@@ -132,7 +132,6 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "control ls": (lambda m: [], ("keys",)),
     "audit flow": (lambda m: [], ("routes", "unexplained")),
     "init": (lambda m: ["--dir", "other", "--key-file", "k"], ("mesh", "node", "id")),
-    "renew": (lambda m: ["--dir", "other", "--key-file", "k"], ("not_after_ms",)),
     "backup": (lambda m: ["saved", "--dir", "state", "--key-file", "state/root.key"], ("file", "bytes")),
     "restore": (lambda m: ["saved", "--dir", "new", "--key-file", "state/root.key"], ("voter", "restored")),
     "service nats-config": (lambda m: ["--dir", "other", "--out", "nats.conf"], ("servers",)),

@@ -151,10 +151,12 @@ async def test_credentials_that_met_a_full_disk_are_saved_later(
     async with founded(tmp_path, "hub") as machines, machines.operator() as operator:
         await machines.join("edge")
         edge = parts_of(machines.nodes["edge"])
+        first_grants = set(edge.me.grants)
         with monkeypatch.context() as full:
             full.setattr(type(edge.me.store), "save", Mock(side_effect=OSError("No space left on device")))
             await parts_of(operator).voter_client.ask(VOTER_GRACE, SetGrace(30 * 86_400), WAIT_S)
             await until(lambda: "cannot be saved" in str(edge.records.problems.lines()))
         edge.presence.credentials.refresh_soon()
         await until(lambda: "cannot be saved" not in str(edge.records.problems.lines()))
-        assert len(list((tmp_path / "edge").glob("*.grant"))) == len(edge.me.grants) > 1
+        saved = {bytes.fromhex(path.stem) for path in (tmp_path / "edge").glob("*.grant")}
+        assert saved == set(edge.me.grants) != first_grants

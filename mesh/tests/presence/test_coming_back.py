@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+import pytest
 from absences import check_flow, switch_off_for
+from meshfold.core.errors import ConfigError, GrantDenied, GrantRevoked
+from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
+from meshfold.testing.broker.accounts import Account
+from node_parts import control_of, parts_of
 
 
 async def test_a_login_that_is_refused_at_a_reconnect_leads_to_a_new_one_at_once(
@@ -48,3 +52,38 @@ async def test_a_narrow_login_that_was_lost_comes_with_the_next_answer(simulated
     narrow.unlink()
     await mesh.start("edge")
     assert narrow.read_text() == given
+
+
+async def test_a_retired_member_stays_out_when_the_policy_has_forgotten_it(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    await mesh.stop(await mesh.start("edge"))
+    key = MemberFolder.open(mesh.folder("edge")).keys.node_pub
+    await mesh.command("node retire edge")
+    await switch_off_for(mesh, 400, "hub")
+    hub = mesh.node("hub")
+    assert hub is not None
+    store = control_of(hub).policy_store
+    assert await store.prune(parts_of(hub).me.clock.now_ms())
+    assert key not in store.record.revoked
+    with pytest.raises(GrantDenied, match="retired"):
+        await mesh.start("edge")
+    # A server that does not enforce logins lets it reach the voter.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Account, "revokes", lambda account, login: False)
+        with pytest.raises(GrantRevoked, match="no node answers it"):
+            await mesh.start("edge")
+
+
+async def test_a_name_stays_with_its_member_when_its_identity_has_ended(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    await mesh.stop(await mesh.start("edge"))
+    keys = MemberFolder.open(mesh.folder("edge")).keys
+    await switch_off_for(mesh, 400, "hub")
+    hub = mesh.node("hub")
+    assert hub is not None
+    with pytest.raises(ConfigError, match=f"belongs to the member {keys.tag.hex()}"):
+        control_of(hub).members.check_free("edge", bytes(32))

@@ -24,7 +24,8 @@ async def test_members_have_their_papers_renewed_whoever_leads(tmp_path: Path) -
     async with founded(tmp_path, *NAMES) as machines:
         await machines.lead("hub-2")
         await machines.join("guest")
-        assert len(machines.control("hub-2").log.state.snapshot("standing/")) == 1
+        guest = parts_of(machines.nodes["guest"]).me.identity
+        assert len(machines.control("hub-2").renewal.renewable(guest.node_pub)) == 1
         await machines.stop("hub")
         for leader in NAMES[1:]:
             await machines.lead(leader)

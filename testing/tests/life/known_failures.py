@@ -93,18 +93,6 @@ _LIST: Final = (
         "not recorded: gw-1",
     ),
     # Months
-    KnownFailure(
-        "unattended_for_a_year",
-        "Without an operator, the mesh stops when the issuer's certificate ends.",
-        "months_pass_unattended",
-        "not working again: gw-1",
-    ),
-    KnownFailure(
-        "back_from_the_cupboard",
-        "A node whose identity ends while it is switched off cannot come back.",
-        "sleep_for_half_a_year_later",
-        "not working again: gw-1",
-    ),
 )
 KNOWN_FAILURES: Final = {failure.name: failure for failure in _LIST}
 

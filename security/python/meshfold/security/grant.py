@@ -25,7 +25,7 @@ from meshfold.security.codec import Reader
 from meshfold.security.identity import SKEW_MS
 from meshfold.security.keys import check_ed25519_public, tag_of, verify
 
-__all__ = ("AT_ONCE", "Grant", "KeySigner", "Link", "LinkSigner", "newest_generations")
+__all__ = ("AT_ONCE", "NO_END", "Grant", "KeySigner", "Link", "LinkSigner", "newest_generations")
 
 DOMAIN: Final = b"MG1 grant"
 LINKS_MAX: Final = 4
@@ -33,6 +33,8 @@ CAPS_MAX: Final = 32
 CHAIN_BYTES_MAX: Final = 4096
 #: `not_before_ms` of a grant that is valid immediately, even if the signer's clock is ahead of the verifier's.
 AT_ONCE: Final = 0
+#: `not_after_ms` of the delegation of an issuer. It holds for the issuer's term, which `GrantBook` knows.
+NO_END: Final = 2**63 - 1
 _HEAD: Final = ">2sBBH16s32s32s32s16sQQIBB"
 
 

@@ -13,19 +13,10 @@ from testing.tests.life.model.violation import RECORD_S
 from testing.tests.life.plant import BROKER, Plant
 
 
-async def _renew_issuers(plant: Plant) -> None:
-    for name in plant.voters:
-        await plant.mesh.command(f"renew --dir {plant.mesh.folder(name)} --key-file {plant.mesh.root_key}")
-
-
 async def _switch_off_for(plant: Plant, days: int) -> None:
-    """Let time pass while the apps are off. The voters run only when the operator renews their issuers."""
-    async with plant.switched_off(*plant.apps):
-        for begin in range(0, days, 75):
-            async with plant.switched_off(*plant.voters, BROKER):
-                await plant.skip(f"{min(75, days - begin)}d")
-            await plant.mesh.advance(3)
-            await _renew_issuers(plant)
+    """Let time pass while everything is off."""
+    async with plant.switched_off(*plant.apps, *plant.voters, BROKER):
+        await plant.skip(f"{days}d")
     with plant.trouble("grants have ended"):
         await plant.mesh.advance(3)
         # A node that has not come back gets none. The model reports it.
@@ -52,7 +43,6 @@ async def a_month_passes(plant: Plant, dice: Random) -> None:
 async def months_pass_with_an_operator(plant: Plant, dice: Random) -> None:
     for _ in range(REPETITIONS + 1):
         await plant.skip("22d")
-        await _renew_issuers(plant)
         await plant.issue_grants()
         await plant.catch_up()
         await plant.measure("three weeks")

@@ -7,7 +7,7 @@ alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and was not it
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Protocol
 
@@ -17,6 +17,7 @@ from meshfold.core.errors import FrameRejected
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.protocol.records import Difference, Heartbeat
 from meshfold.security import Identity, IssuerCertificate, Trust, WrapRecord
+from meshfold.security.identity import SKEW_MS
 
 __all__ = ("Directory", "Member")
 
@@ -75,6 +76,8 @@ class Directory:
     def __init__(self, trust: Trust, clock: HybridClock) -> None:
         self._foreign: dict[bytes, str] = {}
         self.trust = trust
+        #: when the term of each issuer ends, in ms since 1970, by each of its two keys. `KnownVoters` sets it
+        self.terms: Mapping[bytes, int] = {}
         self._clock = clock
         self._identities: dict[bytes, Identity] = {}
         self._pinned: set[bytes] = set()
@@ -103,11 +106,11 @@ class Directory:
         return self._identities[identity.tag]
 
     def add_certificates(self, raws: Iterable[bytes]) -> None:
-        """Trust further issuers. Certificates that are invalid, expired or revoked are left out."""
+        """Trust further issuers. Certificates that are invalid or revoked are left out."""
         for raw in sorted(set(raws).difference(self.trust.certificates)):
             with contextlib.suppress(FrameRejected):
                 if IssuerCertificate.parse(raw).identity_pub not in self._revoked:
-                    self.trust = self.trust.with_certificates((raw,), self._clock.now_ms())
+                    self.trust = self.trust.with_certificates((raw,))
 
     def revoke_issuers(self, revoked: frozenset[bytes]) -> None:
         """Stop trusting the issuers whose keys are among the revoked ones."""
@@ -120,8 +123,10 @@ class Directory:
 
     def _issuers_for(self, identity: Identity, now_ms: int) -> frozenset[bytes]:
         """The keys that may have signed an identity. Only the certificate that it names is verified."""
+        if now_ms > self.terms.get(identity.issuer_pub, 0) + SKEW_MS:
+            return frozenset({self.trust.identity_root})
         named = tuple(raw for raw in self.trust.certificates if identity.issuer_pub in raw)
-        return replace(self.trust, certificates=named).issuers(now_ms)
+        return replace(self.trust, certificates=named).issuers()
 
     def admit(self, raw: bytes) -> Identity:
         """Verify and add an identity record (ID1). Return the newest identity of that node.
@@ -141,7 +146,7 @@ class Directory:
                 cluster=self.trust.cluster, issuers=self._issuers_for(identity, now_ms), now_ms=now_ms
             )
         except FrameRejected as error:
-            # The certificate of an issuer expires, too: the reason is `root` then.
+            # The term of an issuer ends, too: the reason is `root` then.
             stand_in = self._stand_in(identity) if error.reason in ("time", "root") else None
             if stand_in is None:
                 raise

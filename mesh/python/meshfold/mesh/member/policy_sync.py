@@ -207,11 +207,13 @@ class PolicySync:
         """Apply a policy record if it is newer than the one in force.
 
         :param fresh: whether it answers a query with a nonce of ours
-        :param confirms: whether it comes from a voter, so that the grace period begins again
+        :param confirms: whether it comes from a voter, so that the grace period begins again. A voter whose term has
+            ended does not count: it may be a stolen one
         :raises FrameRejected: as `PolicyKeeper.take`; nothing changed then
         """
         policy = self._trust.policy
         was_stalled = not self.may_send(GRACE_MS_MIN)
+        confirms = confirms and self._trust.known_voters.in_term(self._me.clock.now_ms())
         newer = policy.take(raw, self._me.clock.mono_ms(), fresh=fresh, confirms=confirms)
         self.saved_keys.confirmed()
         if newer:

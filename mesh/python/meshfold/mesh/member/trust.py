@@ -49,6 +49,8 @@ class MeshTrust:
             directory=directory.lookup,
             decided=records.refusals.on_decision,
         )
+        self.book.set_terms(directory.terms)
+        self.known_voters.on_change(lambda: self.book.set_terms(directory.terms))
         self.budgets = Budgets()
         self.claims = RouteClaims(self.book, me.clock.mono_ns)
         self.policy = PolicyKeeper(

@@ -1,7 +1,7 @@
 """Keeps the voter list of a node current, and on disk.
 
 Voters publish the list when it changes. A node asks for it whenever it connects, and when the voters that it knows do not
-answer. These messages are not sealed: a node may know none of today's voters, and the root key signed their content.
+answer. These messages are not sealed: a node may know none of today's voters, and their content is signed.
 """
 
 from __future__ import annotations

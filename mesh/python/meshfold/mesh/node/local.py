@@ -68,10 +68,7 @@ class LocalMesh:
         if not (folder / "root.sealed").exists():
             lock = RootLock.file(key_file) if key_file.exists() else RootLock.new_file(key_file)
             return AuthorityFolder.found(folder, os.urandom(16), lock, now_ms)
-        authority = AuthorityFolder.open(folder)
-        if authority.due(now_ms) and key_file.exists():
-            authority.renew(RootLock.file(key_file), now_ms)
-        return authority
+        return AuthorityFolder.open(folder)
 
     def _start_server(self, port: int | None) -> None:
         assert self._authority is not None

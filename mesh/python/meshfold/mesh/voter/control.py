@@ -119,6 +119,8 @@ class Control:
         group.start()
         if len(trust.known_voters.replicas) == 1 and group.has_members([raft_id(me.identity.tag)]):
             await policy_store.restore_lost_record()
+            if trust.known_voters.owes_confirmation(me.keys.node_pub, me.clock.now_ms()):
+                trust.known_voters.confirm(me.keys, me.clock.now_ms())
             # Nobody has to be waited for, so the policy is in force before the first query.
             await policy_store.lead()
         return control

@@ -228,8 +228,7 @@ def renew_grants(
     :param grace_ms: the grace period, which the grants have to outlast
     """
     after_grace_ms = now_ms + extension_ms(grace_ms)
-    # A grant cannot outlive the delegation of its issuer.
-    until_ms = terms.cut(min(after_grace_ms + GRANT_MS, authority.issuer.delegation.not_after_ms))
+    until_ms = terms.cut(after_grace_ms + GRANT_MS)
     by_end = attrgetter("not_after_ms")
     last_end_ms = {grant.capabilities: grant.not_after_ms for grant in sorted(held, key=by_end)}
     newest = {grant.capabilities: grant for grant in sorted(renewable, key=by_end)}

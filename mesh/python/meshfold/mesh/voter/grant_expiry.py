@@ -204,12 +204,7 @@ class GrantExpiry:
     def _has_lapsed(self, loss: _Loss) -> bool:
         """Whether the grant would have been renewed if its holder had asked for keys in its last days."""
         grant = loss.grant
-        ends_before_issuer = grant.not_after_ms < grant.links[0].not_after_ms
-        return (
-            loss.holder is not None
-            and ends_before_issuer
-            and self._control.renewal.is_renewable(grant, loss.holder)
-        )
+        return loss.holder is not None and self._control.renewal.is_renewable(grant, loss.holder)
 
     def _began_after(self, since_ms: int, last_keys_ms: int) -> bool:
         """Whether a key is newer than the last keys of a holder. One with a date in the future is not known to be."""

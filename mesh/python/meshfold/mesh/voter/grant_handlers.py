@@ -173,8 +173,8 @@ class GrantHandlers:
         valid = self._store.grants_with_keys(sender.tag)
         if not valid:
             raise GrantExpired(
-                f"the grants of {sender.name} expired, and so did the issuer of {me.name}, which would renew them",
-                fix=f"run `meshfold renew` at {me.name}, then start {sender.name} again",
+                f"the grants of {sender.name} have expired",
+                fix="`meshfold grant ls` lists them",
                 principal=sender.name,
                 action="",
                 route="",
@@ -233,6 +233,10 @@ class GrantHandlers:
                 with contextlib.suppress(FrameRejected):
                     self._book.add(grant, self._me.clock.now_ms())
         for grant in self._book.grants_of(sender.tag):
+            is_new = GRANTS + grant.hash.hex() not in self._log.state.values
+            if is_new and (terms := self._renewal.terms_of(grant, sender)) is not None:
+                # Such as the first grant of a voter. Without its terms it would not be given again once it has ended.
+                await self._log.put(RENEWABLE + grant.hash.hex(), terms.encode())
             await self._note(grant)
         return self._store.grants_with_keys(sender.tag)
 
@@ -400,7 +404,7 @@ class GrantHandlers:
             issuer=self._name_of(link.issuer_pub),
             subject=self._name_of(link.subject_pub),
             not_before_ms=link.not_before_ms,
-            not_after_ms=link.not_after_ms,
+            not_after_ms=self._book.end_ms(link),
             policy_epoch=link.policy_epoch,
             depth_left=link.depth_left,
             capabilities=[_with_caveats(capability) for capability in link.capabilities],

@@ -38,6 +38,7 @@ from meshfold.mesh.voter.shared_keys import SharedKeys
 from meshfold.security import Epochs, Grant, Identity, KeyTree, PolicyRecord, Raise, Sealer, voters_hash
 from meshfold.security.codec import Reader
 from meshfold.security.epochs import DEPTH, OUTSIDE
+from meshfold.security.identity import utc
 from meshfold.security.key_tree import KEYED, path_of
 
 __all__ = ("PolicyStore",)
@@ -131,13 +132,14 @@ class PolicyStore:
         """Return when this voter may decide: it leads, has the newest record, and holds every key that the log lists.
 
         :raises NotLeader: if another voter leads
-        :raises NoQuorum: if no majority answers, or none of the voters that answer has a missing key
+        :raises NoQuorum: if no majority answers or has renewed the issuers, or none of the voters that answer has a missing key
         """
         # The read proves the leadership. It is outside the lock, so that concurrent callers share a round of heartbeats.
         await self._log.get(POLICY_KEY)
         async with self._leading:
             self._take(self._log.state.values.get(POLICY_KEY))
             await self._follow_voters()
+            self._require_term()
             term = self._log.status().term
             if term == self._verified_term and self.is_current:
                 return
@@ -172,6 +174,16 @@ class PolicyStore:
             self._voters_version = saved.version
         if not self._trust.is_voter:
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
+
+    def _require_term(self) -> None:
+        """Return if the grants of the issuers count. After a long time without voters they do not, for a moment."""
+        known = self._trust.known_voters
+        if not known.in_term(self._me.clock.now_ms()):
+            raise NoQuorum(
+                f"by the clock of {self._me.name}, the issuers ended at {utc(known.term_ends_ms)} and are not renewed yet",
+                fix="start the voters that are away, and check their clocks",
+                group=GROUP,
+            )
 
     def _draw_first(self) -> None:
         """Generate the first keys of a new mesh."""

@@ -99,8 +99,6 @@ def rebuild(
         seen = _policies(state, own, newer_policy)
         if dry_run:
             return rebuilt
-        if authority.due(now_ms):
-            authority.renew(lock, now_ms)
         voter = Voter(identity, authority.issuer.certificate)
         voters = VoterList.propose(root, max(known.number + POLICIES_SKIPPED, now_ms), (), (voter,), now_ms)
         tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))

@@ -1,4 +1,4 @@
-"""`meshfold init`, `renew`, `invite`, `join` and `node run`: create a mesh, add nodes and run them."""
+"""`meshfold init`, `invite`, `join` and `node run`: create a mesh, add nodes and run them."""
 
 from __future__ import annotations
 
@@ -89,9 +89,7 @@ def init(
     server_config: Annotated[
         Path | None, typer.Option("--server-config", help="where the server's configuration goes instead")
     ] = None,
-    if_missing: Annotated[
-        bool, typer.Option("--if-missing", help="take the mesh that is there; renew its issuer if it is due")
-    ] = False,
+    if_missing: Annotated[bool, typer.Option("--if-missing", help="take the mesh that is there")] = False,
     grace: Annotated[
         str | None,
         typer.Option(
@@ -147,31 +145,6 @@ def init(
             ),
             f"let a node in:   meshfold invite NAME --context {folder}/context.json",
         ],
-    )
-
-
-@app.command()
-def renew(
-    folder: Folder,
-    passphrase_file: PassphraseFile = None,
-    key_file: KeyFile = None,
-    as_json: AsJson = False,
-) -> None:
-    """Give a voter's issuer a new certificate of 90 days from the sealed root. Run it at each voter.
-
-    Example: meshfold renew --dir ./mesh --key-file ./root.key
-    """
-    from meshfold.mesh.base.folders import check_links
-    from meshfold.mesh.member.enrolment import AuthorityFolder
-
-    check_links(folder)
-    authority = AuthorityFolder.open(folder / "authority")
-    authority.renew(root_lock(passphrase_file, key_file, new=False), time.time_ns() // 1_000_000)
-    until_ms = authority.issuer.certificate.not_after_ms
-    emit(
-        {"not_after_ms": until_ms},
-        as_json=as_json,
-        lines=lambda shown: [f"the issuer's certificate holds until {time.ctime(until_ms / 1000)}"],
     )
 
 

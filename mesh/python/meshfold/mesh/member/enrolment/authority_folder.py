@@ -38,10 +38,10 @@ from meshfold.mesh.transport.broker import (
 from meshfold.security import Authority, Issuer, seal_secret, unseal_secret
 from meshfold.security.keys import destroy, load_secret, save_secret
 from meshfold.security.policy_record import GRACE_MS
+from meshfold.security.term import TERM_MS
 
 __all__ = ("AuthorityFolder", "RootLock")
 
-ISSUER_MS: Final = 90 * 86_400_000
 SECRET_BYTES: Final = 4 * 32
 #: The longest life of a login, except for those that can only ask for a new one.
 LOGIN_S_MAX: Final = 86_400
@@ -145,7 +145,7 @@ class AuthorityFolder:
         accounts = BrokerAccounts.mint(
             operator, account, (signing_pub,), operator_signing=operator_signing, system_key=system
         )
-        issuer = Issuer.generate(authority, not_before_ms=now_ms, not_after_ms=now_ms + ISSUER_MS)
+        issuer = Issuer.generate(authority, not_before_ms=now_ms, not_after_ms=now_ms + TERM_MS)
         write_private(path / "cluster", cluster)
         _write_broker(path, accounts)
         issuer.save(path / "issuer")
@@ -178,7 +178,7 @@ class AuthorityFolder:
 
     def files_for_voter(self, root: Authority, now_ms: int) -> dict[str, bytes]:
         """Generate the issuer of another voter. Return the files of its folder, for `install`. They include private keys."""
-        issuer = self.issuer.sibling(root, not_before_ms=now_ms, not_after_ms=now_ms + ISSUER_MS)
+        issuer = self.issuer.sibling(root, not_before_ms=now_ms, not_after_ms=now_ms + TERM_MS)
         own = {f"issuer/{name}": content for name, content in issuer.files().items()}
         return own | {name: (self.path / name).read_bytes() for name in _COPIED}
 
@@ -201,13 +201,6 @@ class AuthorityFolder:
         for secret in (path / "root.sealed", *path.glob("issuer/*.key")):
             destroy(secret)
         shutil.rmtree(path, ignore_errors=True)
-
-    def reload_issuer(self) -> None:
-        """Read the issuer again, which another process may have renewed.
-
-        :raises ConfigError: if it cannot be read
-        """
-        self.issuer = Issuer.load(self.path / "issuer")
 
     def first_grace_ms(self) -> int:
         """The grace period with which the mesh was created."""
@@ -246,20 +239,6 @@ class AuthorityFolder:
         if len(secret) != SECRET_BYTES:
             raise ConfigError("the sealed root is of another format", item=str(self.path))
         return Authority.from_secret(self.cluster, secret)
-
-    def renew(self, lock: RootLock, now_ms: int) -> None:
-        """Issue a new certificate and delegation of 90 days to the online issuer.
-
-        :raises ConfigError: if the lock is the wrong one
-        """
-        self.issuer = self.issuer.renewed(
-            self.root(lock), not_before_ms=now_ms, not_after_ms=now_ms + ISSUER_MS
-        )
-        self.issuer.save_papers(self.path / "issuer")
-
-    def due(self, now_ms: int) -> bool:
-        """Whether the issuer should be renewed: less than a third of its time is left."""
-        return self.issuer.certificate.not_after_ms - now_ms < ISSUER_MS // 3
 
     def mint_login(
         self, login_pub: bytes, *, name: str, permissions: Permissions, expires_s: int | None

@@ -75,8 +75,7 @@ def init_mesh(
     :param grace_ms: how long routes keep working without a voter; None for the default. An existing mesh keeps its own
     :param url: the server's URL for the nodes
     :param server_config: path of that configuration instead, readable for everybody: nothing in it is secret
-    :param if_missing: accept an existing mesh, complete it if its creation was interrupted, and renew its issuer if less
-        than a third of its time is left
+    :param if_missing: accept an existing mesh, and complete it if its creation was interrupted
     :raises ConfigError: if the folder holds a mesh or cannot be written, a name is invalid, or the number of voters is even
     """
     check_urls(url)
@@ -99,8 +98,6 @@ def init_mesh(
         if there
         else AuthorityFolder.found(authority, os.urandom(16), lock, now_ms)
     )
-    if there and opened.due(now_ms):
-        opened.renew(lock, now_ms)
     folder.chmod(0o700)
     context = _context(folder, opened, lock, mesh, voters, url, now_ms)
     if grace_ms is not None:

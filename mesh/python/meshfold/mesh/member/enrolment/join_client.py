@@ -239,9 +239,9 @@ def _accept(
     if trust.authority_hash != token.authority or member.cluster != token.cluster:
         raise FrameRejected("root", "the answer is of another authority")
     certificate = IssuerCertificate.parse(member.certificates[0])
-    certificate.verify(cluster=token.cluster, root_pub=trust.identity_root, now_ms=now_ms)
+    certificate.verify(cluster=token.cluster, root_pub=trust.identity_root)
     check_answer_signature(raw, signature, token, body, certificate.identity_pub)
-    identity.verify(cluster=token.cluster, issuers=trust.issuers(now_ms), now_ms=now_ms)
+    identity.verify(cluster=token.cluster, issuers=trust.issuers(), now_ms=now_ms)
     if (identity.node_pub, identity.name) != (keys.node_pub, token.node_name(keys.node_pub)):
         raise FrameRejected("member", "an identity of another node")
     grants = [Grant.parse(grant) for grant in document.grants]

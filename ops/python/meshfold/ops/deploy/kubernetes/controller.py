@@ -12,7 +12,7 @@ from meshfold.mesh.protocol.voters import VoterListing
 from meshfold.ops.deploy.kubernetes import api
 from meshfold.ops.deploy.kubernetes.plan import gone_members, of_fleet, voter_changes
 from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
-from meshfold.ops.deploy.kubernetes.prepare import renew_issuer
+from meshfold.ops.deploy.kubernetes.prepare import authority_of
 from meshfold.ops.deploy.kubernetes.probes import leads
 from meshfold.ops.deploy.kubernetes.tokens import renew_tokens
 
@@ -45,7 +45,7 @@ class Controller:
         if (node := pod.node()) is None:
             return
         pod.publish({f"node.{pod.ordinal}": node})
-        authority = renew_issuer(pod)
+        authority = authority_of(pod)
         if authority is None or not leads(self._port):
             self._checked = None
             self._gone = {}
