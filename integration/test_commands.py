@@ -134,7 +134,6 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "init": (lambda m: ["--dir", "other", "--key-file", "k"], ("mesh", "node", "id")),
     "backup": (lambda m: ["saved", "--dir", "state", "--key-file", "state/root.key"], ("file", "bytes")),
     "restore": (lambda m: ["saved", "--dir", "new", "--key-file", "state/root.key"], ("voter", "restored")),
-    "service nats-config": (lambda m: ["--dir", "other", "--out", "nats.conf"], ("servers",)),
     "service install": (lambda m: ["--dir", "other", "--user", "root", "--out", "."], ("units",)),
     "new app": (lambda m: [], ("files",)),
     "invite": (lambda m: ["somebody"], ("mesh", "node", "id", "token")),

@@ -7,7 +7,6 @@ still runs. It names the folder of the mesh's authority, so whoever can read tha
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from meshfold.core.errors import ConfigError
+from meshfold.core.logs import get_logger
 from meshfold.mesh.base.files import read_named
 from meshfold.mesh.base.folders import is_trusted, user_folder
 from meshfold.mesh.transport import Login, TlsFiles
@@ -23,7 +23,7 @@ __all__ = ("Context", "contexts_dir")
 
 FILE_BYTES_MAX = 1024 * 1024
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 def contexts_dir() -> Path | None:

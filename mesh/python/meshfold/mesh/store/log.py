@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Sequence
 from typing import Any, Final, Literal
 
@@ -19,6 +18,7 @@ from meshfold.core.errors import (
     TransportTimeout,
     WiringError,
 )
+from meshfold.core.logs import get_logger
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.converters import sent_description
 from meshfold.mesh.live.batch import Batch
@@ -90,7 +90,7 @@ DECLARING_MAX: Final = 16
 #: What an entry takes in the stream besides its route's address and its data, at most.
 ENTRY_OVERHEAD_BYTES: Final = 384
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class DurableLog:

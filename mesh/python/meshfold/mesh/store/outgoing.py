@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import threading
 from typing import Any, Final
 
 from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import Fenced, MeshfoldError, TransportTimeout, WiringError
+from meshfold.core.logs import get_logger
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.base.reply import Reply, is_inside
 from meshfold.mesh.live.base import Bridge, Level
@@ -35,7 +35,7 @@ CLOSE_S: Final = 3.0
 #: Bytes by which one cut may exceed the size of the outbox.
 CUT_BYTES_MAX: Final = 256 * 1024 * 1024
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class DurableShare(Bridge):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import re
 import ssl
@@ -16,6 +15,7 @@ from nats import errors
 
 from meshfold.core.concurrency.scope import OnFailure
 from meshfold.core.errors import ConfigError, MeshfoldError, TransportClosed, TransportTimeout
+from meshfold.core.logs import get_logger
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.transport.client import HardenedClient, NoTlsOffered
 from meshfold.mesh.transport.login import Login, jwt_expiry_s
@@ -37,7 +37,7 @@ PROBES = 4
 NO_RESPONDERS = "503"
 _SUBSCRIPTION = re.compile(r'subscription to "([^"]+)"')
 
-_log = logging.getLogger("meshfold.mesh.transport")
+_log = get_logger("meshfold.mesh.transport")
 
 
 @dataclass(frozen=True, slots=True)

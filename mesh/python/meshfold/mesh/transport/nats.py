@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -22,6 +21,7 @@ from meshfold.core.errors import (
     TransportClosed,
     TransportTimeout,
 )
+from meshfold.core.logs import get_logger
 from meshfold.core.ports import Message, MessageHandler, Subscribed, TransportEvent
 from meshfold.mesh.transport.client import UNSENT_BYTES, UNSENT_BYTES_MAX
 from meshfold.mesh.transport.connection import DRAIN_S, Interest, NatsConnection
@@ -50,7 +50,7 @@ RETURN_S = 5.0
 PROBE_S = 1.0
 SCHEMES = ("nats", "tls")
 
-_log = logging.getLogger("meshfold.mesh.transport")
+_log = get_logger("meshfold.mesh.transport")
 
 
 def check_url(url: str) -> str:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import ssl
 from pathlib import Path
 
 from meshfold.core.errors import ConfigError
+from meshfold.core.logs import get_logger
 
 __all__ = ("TlsFiles",)
 
-_log = logging.getLogger("meshfold.mesh.transport")
+_log = get_logger("meshfold.mesh.transport")
 
 
 class TlsFiles:

@@ -107,6 +107,7 @@ def init(
     """
     from meshfold.mesh.member.enrolment.init_mesh import SERVER_CONF, init_mesh
     from meshfold.mesh.member.grace import check_grace
+    from meshfold.ops.deploy.systemd import write_cluster_config
 
     lock = root_lock(passphrase_file, key_file, new=True)
     made = init_mesh(
@@ -120,6 +121,8 @@ def init(
         grace_ms=None if grace is None else check_grace(parse_duration(grace, "--grace")),
     )
     folder = made.context.state_dir
+    with as_config_error("write the configuration of the servers"):
+        cluster_config = write_cluster_config(made)
     document = {
         "mesh": mesh,
         "node": made.voters[0].name,
@@ -128,7 +131,7 @@ def init(
         "carry": [str(path) for path in made.voter_folders],
         "fingerprint": made.fingerprint,
         "dir": str(folder),
-        "server_config": str(server_config or folder / SERVER_CONF),
+        "server_config": str(cluster_config or server_config or folder / SERVER_CONF),
     }
     emit(
         document,
@@ -136,8 +139,8 @@ def init(
         lines=lambda shown: [
             f"mesh {mesh} in {folder}; authority {made.fingerprint[:16]}",
             f"start a server:  nats-server -c {shown['server_config']}"
-            if "," not in (nats or "")
-            else f"configure the servers: meshfold service nats-config --dir {folder} --out nats.conf",
+            if cluster_config is None
+            else f"on each server's host: meshfold service install --nats-config {cluster_config}",
             f"start the voter: meshfold node run --dir {folder}",
             *(
                 f"move {path} to the machine of that voter, and start it there: meshfold node run --dir FOLDER"

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import difflib
 import functools
-import logging
 import os
 import re
 import tomllib
@@ -22,6 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from meshfold.core.errors import ConfigError
+from meshfold.core.logs import get_logger
 from meshfold.mesh.base.files import read_named_text
 from meshfold.mesh.base.folders import is_trusted
 
@@ -50,7 +50,7 @@ _PATHS: Final = (
     "join_token_file",
 )
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):

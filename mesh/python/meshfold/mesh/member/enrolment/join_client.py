@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from pathlib import Path
 from typing import Final
@@ -12,6 +11,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshfold.core.errors import ClockSkew, ConfigError, FrameRejected, TransportClosed, TransportTimeout
+from meshfold.core.logs import get_logger
 from meshfold.core.ports import Transport
 from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.base.files import write_private
@@ -29,7 +29,7 @@ from meshfold.security.join import JoinToken, check_answer_signature, new_body, 
 
 __all__ = ("JoinDocument", "join", "join_over")
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 #: The first requests time out sooner than `ASK_S`: only the leading voter answers, and there may be an election.
 FIRST_ASK_S: Final = 0.6
 ASK_S: Final = 2.0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Final, TypeVar
 
 import msgspec
 from meshfold.core.errors import ConfigError
+from meshfold.core.logs import get_logger
 from meshfold.mesh.member.context import Context
 from meshfold.ops.deploy.kubernetes import api
 from meshfold.ops.deploy.kubernetes.plan import Plan
@@ -20,7 +20,7 @@ __all__ = ("VoterPod", "log")
 
 T = TypeVar("T")
 
-log = logging.getLogger("meshfold.kubernetes")
+log = get_logger("meshfold.kubernetes")
 COMMAND_S: Final = 180.0
 
 

@@ -10,9 +10,11 @@ from pathlib import Path
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock
+from meshfold.mesh.member.enrolment.authority_folder import SYSTEM_KEY
 from meshfold.mesh.member.enrolment.init_mesh import init_mesh
 from meshfold.ops.deploy.kubernetes import api
 from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
+from meshfold.security.keys import load_secret
 
 __all__ = ("authority_of", "prepare")
 
@@ -56,7 +58,8 @@ def _resume(pod: VoterPod, cluster: str) -> None:
     authority = authority_of(pod)
     if authority is not None and "accounts.conf" not in pod.entries:
         # Every voter derives the same password, so it does not matter which of them writes last.
-        password = hmac.new(pod.passphrase(), (authority.path / "root.sealed").read_bytes(), "sha256")
+        # The servers see it, so it comes from a random key, and says nothing about the passphrase.
+        password = hmac.new(load_secret(authority.path / "issuer" / SYSTEM_KEY), b"route password", "sha256")
         pod.publish(
             {
                 "cluster": cluster,
