@@ -10,10 +10,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from testing.tests.life.actions.table import ACTIONS, Action
-from testing.tests.life.model.history import TABLE
 from testing.tests.life.model.violation import Violation
 from testing.tests.life.plan import Plan, plan_of
-from testing.tests.life.world import Layout, only
+from testing.tests.life.world import Layout
 
 
 @dataclass(frozen=True)
@@ -65,34 +64,6 @@ _LIST: Final = (
         "clone_is_refused",
         "published without a right: copy-1",
     ),
-    # Recording
-    KnownFailure(
-        "boot_without_network",
-        "A gateway that starts without a network does not start its app.",
-        "boot_without_network",
-        "not recorded: gw-1",
-        layout=only(TABLE),
-    ),
-    KnownFailure(
-        "producer_starts_without_broker",
-        "A gateway that starts while the broker is down stores nothing.",
-        "start_without_broker",
-        "not recorded: gw-1",
-        layout=only(TABLE),
-    ),
-    KnownFailure(
-        "long_outage_waits_on_disk",
-        "An hour after it last heard a voter, a gateway stops writing to its own disk.",
-        "long_outage",
-        "not recorded: gw-1",
-    ),
-    KnownFailure(
-        "boot_in_1970",
-        "A gateway whose clock is far behind refuses its new login, and does not start.",
-        "boot_in_1970",
-        "not recorded: gw-1",
-    ),
-    # Months
 )
 KNOWN_FAILURES: Final = {failure.name: failure for failure in _LIST}
 

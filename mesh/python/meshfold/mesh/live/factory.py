@@ -99,7 +99,6 @@ class BridgeFactory:
             [flow, configured.sources.get(route), configured.default, DEFAULT_FLOW, builtin_policy(route)]
         )
         self._trust.require(Action.OWN, route)
-        self._policy_sync.require_fresh()
         self._bridges.check_room_to_share(route)
         if not stored and route.addr.layer != "internal":
             self._schemas.admit(route)
@@ -155,9 +154,7 @@ class BridgeFactory:
             )
         self._bridges.stored.pop(route.address, None)
         trust.require(Action.META_READ, route)
-        self._policy_sync.require_fresh()
-        may_open = trust.book.probe(self._me.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
-        form: Literal["d", "m"] = "d" if may_open else "m"
+        form: Literal["d", "m"] = "d" if trust.allows(Action.PAYLOAD_OPEN, route) else "m"
         self._bridges.check_room_to_read(route)
         bridge = IncomingBridge(
             self._me,

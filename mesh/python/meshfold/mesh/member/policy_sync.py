@@ -83,7 +83,12 @@ class PolicySync:
         self._erasing = frozenset[str]()
         #: when the replaced wrapping key is dropped, by the monotonic clock
         self._old_wrap_ends_ms: int | None = None
-        self.subscriptions: tuple[Subscribed, ...] = ()
+        self.subscriptions: list[Subscribed] = []
+        #: set, and cleared at once, when `is_online` may have become true
+        self._may_be_online = asyncio.Event()
+        #: whether a voter has confirmed the policy in this run
+        self._was_confirmed = False
+        connection.transport.on_event(lambda event: self._wake_waiting())
 
     def on_policy(self, listener: Callable[[PolicyRecord], None]) -> None:
         """Call `listener` with each newer policy, after it was applied here."""
@@ -136,14 +141,14 @@ class PolicySync:
             self._records.problems.report(f"file {path}", f"{path} cannot be written: {error.strerror}")
 
     async def start(self) -> None:
-        """Subscribe to key packets and policy."""
+        """Subscribe to key packets and policy. It may be called again after an error."""
         subjects = self._connection.subjects
         transport = self._connection.transport
         own = subjects.node("k", self._me.identity.tag)
-        self.subscriptions = (
-            await transport.subscribe(own, self._on_packet),
-            await transport.subscribe(subjects.every("p"), self._on_policy),
-        )
+        wanted = ((own, self._on_packet), (subjects.every("p"), self._on_policy))
+        for subject, handler in wanted[len(self.subscriptions) :]:
+            self.subscriptions.append(await transport.subscribe(subject, handler))
+        self._wake_waiting()
         self._scope.every("doing what is due", TICK_S, self._tick, at_once=False)
 
     def _tick(self) -> None:
@@ -216,6 +221,8 @@ class PolicySync:
         confirms = confirms and self._trust.known_voters.in_term(self._me.clock.now_ms())
         newer = policy.take(raw, self._me.clock.mono_ms(), fresh=fresh, confirms=confirms)
         self.saved_keys.confirmed()
+        self._was_confirmed |= confirms
+        self._wake_waiting()
         if newer:
             self._apply(policy.record)
         elif was_stalled:
@@ -302,8 +309,27 @@ class PolicySync:
         """Whether bridges may send: a voter confirmed the policy within the grace period, and within `limit_ms`."""
         return self._trust.policy.in_grace(self._me.clock.mono_ms(), limit_ms) or not self._trust.voters
 
+    @property
+    def is_online(self) -> bool:
+        """Whether bridges can begin: the node has reached its mesh, is connected, and is within the grace period."""
+        return bool(self.subscriptions) and self._connection.transport.connected and self.may_send()
+
+    @property
+    def hears_voters(self) -> bool:
+        """Whether the node is online, and an answer of the voters can be expected."""
+        return self._was_confirmed and self.is_online and self.may_send(POLICY_LATE_MS)
+
+    async def wait_until_online(self) -> None:
+        """Return when `is_online` is true."""
+        while not self.is_online:
+            await self._may_be_online.wait()
+
+    def _wake_waiting(self) -> None:
+        self._may_be_online.set()
+        self._may_be_online.clear()
+
     def require_fresh(self) -> None:
-        """Return if new bridges may be opened.
+        """Return if something may be sent.
 
         :raises NoQuorum: if no voter confirmed the policy within the grace period
         """

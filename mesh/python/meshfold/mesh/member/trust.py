@@ -21,6 +21,7 @@ from meshfold.security import (
     Identity,
     PolicyKeeper,
 )
+from meshfold.security.capability import matches
 
 __all__ = ("MeshTrust",)
 
@@ -102,11 +103,30 @@ class MeshTrust:
                 f"{member.name} is not a voter", principal=member.name, action="CONSENSUS_MEMBER", route=""
             )
 
-    def require(self, action: Action, route: Route[Any]) -> None:
-        """Return if this node may take an action on a route. A refusal is recorded.
+    def allows(self, action: Action, route: Route[Any]) -> bool:
+        """Return whether this node may take an action on a route.
 
-        :raises GrantDenied: if it may not
+        Outside the grace period, the dates of its grants do not count. Its clock may be wrong, or the voters will renew them,
+        and nothing is sent before they answer. So a program that starts without its mesh can open its routes.
         """
+        allowed = self.book.probe(self._me.identity.tag, action, route.addr).allowed
+        return allowed or self._awaits_renewal(action, route)
+
+    def _awaits_renewal(self, action: Action, route: Route[Any]) -> bool:
+        me = self._me
+        return not self.policy.in_grace(me.clock.mono_ms()) and any(
+            capability.actions & action and matches(capability.pattern, route.addr)
+            for grant in me.grants.values()
+            for capability in grant.capabilities
+        )
+
+    def require(self, action: Action, route: Route[Any]) -> None:
+        """Return if `allows` is true. A refusal is recorded.
+
+        :raises GrantDenied: if it is not
+        """
+        if self._awaits_renewal(action, route):
+            return
         try:
             self.book.require(self._me.identity.tag, action, route.addr)
         except MeshfoldError as error:

@@ -69,6 +69,9 @@ class Node(HandlesEvents):
     Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With `with` it runs in its own
     event loop in a thread, and calls block. `on` handles the events of a route. `share` and `read` return bridges.
 
+    A node that has joined once, and is no voter, needs no broker and no voter to start. Entering it waits for them for at most four seconds.
+    After that it records its durable routes, and connects in the background.
+
     If a part fails that the node cannot do without, the block is interrupted and raises that error, so that the program can be
     restarted. For example, it raises `StoreUnavailable` if the disk of a voter fails for good.
 
@@ -144,8 +147,8 @@ class Node(HandlesEvents):
         :param creds: a creds file, for servers that do not know the JWTs of this mesh
         :param state_dir: folder of a joined node, or of a mesh that `meshfold init` created
         :param otlp: URL of an OTLP/HTTP receiver for traces, such as http://127.0.0.1:4318; None takes `OTEL_*` variables
-        :param wait: seconds that entering waits for a server that cannot be reached. None: a voter waits until it can, every
-            other node raises `TransportClosed` at once
+        :param wait: seconds that a voter, the operator, or a node that is new in the mesh waits for a server that cannot be reached.
+            None: a voter waits until it can, the others raise `TransportClosed` at once
         :raises ConfigError: if no mesh is found, or a file, variable or option cannot be used
         """
         telemetry = (
@@ -243,7 +246,6 @@ class Node(HandlesEvents):
         :param grace: seconds for which the route is sent without hearing a voter, if that is to be less than the mesh's grace
             period; at least 15. A reader that was revoked meanwhile can read for that long. Afterwards events wait here
         :raises ConfigError: if `grace` is too short or too long
-        :raises NoQuorum: if no voter was heard within the mesh's grace period
         :raises GrantDenied: if this node holds no grant with OWN on the route
         :raises SchemaMismatch: if the schema is not compatible with one of the same version that the route was shared with. On a
             durable route the voters find that, so `ready` raises it
@@ -725,7 +727,8 @@ class Node(HandlesEvents):
         )
         self._session = session
         try:
-            await session.start(self._wait_s, needs_keys=self._needs_keys)
+            is_command = self._quiet or not self._stays
+            await session.start(self._wait_s, needs_keys=self._needs_keys, is_command=is_command)
             for start_handler in self._early_handlers:
                 start_handler(session)
         except BaseException as error:

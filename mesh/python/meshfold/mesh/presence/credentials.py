@@ -64,6 +64,8 @@ KEYS_ASK_S: Final = KEYS.timeout_s
 KEYS_ASK_S_MAX: Final = 16.0
 #: The same for a refresh. All nodes refresh at once when the voters change.
 REFRESH_ASK_S: Final = 2.5
+#: Seconds between two of these queries. A fiftieth of the time that has passed is added.
+FIRST_PAUSE_S: Final = 0.1
 #: Seconds that one of several voters waits for a majority.
 VOTERS_WAIT_S: Final = 300.0
 #: Seconds after which a starting node that no voter answers goes on with its saved keys, if the grace period allows that.
@@ -204,7 +206,7 @@ class Credentials:
             except (TransportTimeout, NotLeader, NoQuorum) as error:
                 if loop.time() > deadline:
                     raise self._no_answer(error, wait_s) from None
-                await asyncio.sleep(0.1)
+                await asyncio.sleep(FIRST_PAUSE_S + (loop.time() - deadline + wait_s) / 50)
                 ask_s = min(2 * ask_s, KEYS_ASK_S_MAX)
 
     def _no_answer(self, error: MeshfoldError, wait_s: float) -> MeshfoldError:

@@ -170,6 +170,8 @@ class Declared(Record, frozen=True):
     #: the retention that holds, and the quota of the writer
     retention: Retention | None = None
     quota: Quota | None = None
+    #: of the route's key, so that a writer that was away does not send under one that was replaced
+    key_epochs: tuple[int, ...] = ()
 
 
 class FollowRoutes(Record, frozen=True):

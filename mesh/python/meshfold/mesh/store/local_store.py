@@ -154,6 +154,18 @@ class LocalStore:
 
         return self._call(work)
 
+    async def replace(self, rows: Sequence[Row]) -> None:
+        """Give rows that were written other frames. Those that were deleted meanwhile stay deleted."""
+
+        def work(db: sqlite3.Connection) -> None:
+            with self._transaction(db):
+                db.executemany(
+                    "UPDATE outbox SET frames = ? WHERE route = ? AND number = ?",
+                    ((row.frames, row.route, row.number) for row in rows),
+                )
+
+        await self._call(work)
+
     async def note(self, key: str) -> bytes | None:
         """Return a note, or None."""
         return await self._call(lambda db: _note(db, key))

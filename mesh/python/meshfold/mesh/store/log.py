@@ -61,6 +61,7 @@ from meshfold.mesh.protocol.store import (
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.allowance import Allowance
+from meshfold.mesh.store.current_keys import CurrentKeys
 from meshfold.mesh.store.entry import EntryHeader, Origin, Sealable, events_in, fill_entries, pack
 from meshfold.mesh.store.entry_reader import RETRY_S, EntryReader
 from meshfold.mesh.store.follower import Follower, MeshBatches
@@ -115,8 +116,9 @@ class DurableLog:
         self._records = records
         self._requester = requester
         self._voters = voters
-        self._policy_sync = policy_sync
+        self.policy_sync = policy_sync
         self._rule = rule
+        self.current_keys = CurrentKeys(me, sealing)
         self.jetstream = JetStream(me, connection)
         self.proofs = Proofs(me.clock, trust.directory, trust.book, voters)
         self.opener = StoredOpener(
@@ -186,7 +188,11 @@ class DurableLog:
     def stamp(self, route: Route[Any]) -> int | None:
         """Return a timestamp for `seal`, or None while keys are missing or the policy is too old."""
         stamp = self._me.clock.stamp()
-        return stamp if self._rule.may_seal(route, stamp >> 16) else None
+        return stamp if self.may_seal(route, stamp) else None
+
+    def may_seal(self, route: Route[Any], stamp: int) -> bool:
+        """Return whether the policy is recent enough, and the keys for a timestamp are here."""
+        return self._rule.may_seal(route, stamp >> 16)
 
     async def wait_for_stamp(self, route: Route[Any]) -> int:
         """Return a timestamp for `seal` as soon as there is one.
@@ -194,9 +200,13 @@ class DurableLog:
         :raises GrantDenied: if this node does not own the route any more
         """
         while (stamp := self.stamp(route)) is None:
-            self._trust.require(Action.OWN, route)
+            self.require_ownership(route)
             await asyncio.sleep(RETRY_S)
         return stamp
+
+    def require_ownership(self, route: Route[Any]) -> None:
+        """:raises GrantDenied: if this node does not own the route any more"""
+        self._trust.require(Action.OWN, route)
 
     def seal(
         self,
@@ -206,10 +216,13 @@ class DurableLog:
         envelope: EntryHeader,
         schema_id: bytes | None = None,
         address: Address | None = None,
+        *,
+        as_draft: bool = False,
     ) -> list[bytes]:
         """Return the frames of a batch. They are always signed, also on a route with secrecy `group`.
 
         :param address: what the frames are bound to, if they hold no events
+        :param as_draft: encrypts them for this node alone, which is always possible. `current_keys` reseals them
         :raises TooLarge: if it has more than 64 MiB
         """
         fields: BatchFields = {
@@ -224,7 +237,7 @@ class DurableLog:
         if address is None and fields["schema_id"] == route.schema.id and not self._is_declared(route):
             # The frame may wait in the outbox until a later program, with another schema, sends it.
             envelope = envelope._replace(description=sent_description(route.schema))
-        sealer = self._sealing.sealer
+        sealer = self._sealing.draft_sealer if as_draft and route.secrecy != "none" else self._sealing.sealer
         address = stored_address(address or route.addr)
         meta = envelope.wrap(batch.meta)
         payload = batch.payload
@@ -253,7 +266,7 @@ class DurableLog:
                 self._me, self._trust, self._sealing.keyring, route, Header.parse(frame), attempts
             ):
                 return None
-            self._policy_sync.request_keys()
+            self.policy_sync.request_keys()
             await asyncio.sleep(KEY_POLL_S)
 
     async def require_room(self, route: Route[Any], sizes: Sequence[int]) -> None:
@@ -268,7 +281,7 @@ class DurableLog:
         :raises GrantDenied: if this node does not own the route any more
         :raises MeshfoldError: as `JetStream.request` and `Allowance.require`
         """
-        self._trust.require(Action.OWN, route)
+        self.require_ownership(route)
         size_bytes = _stored_bytes(route, len(data))
         await self._allowance.require(route.address, size_bytes)
         timeout_s = min(ACK_S + len(data) * 2**self._timeouts / LINK_BYTES_PER_S, ACK_S_MAX)

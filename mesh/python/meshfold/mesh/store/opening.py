@@ -102,9 +102,7 @@ class StoredOpener:
     def action_for(self, route: Route[Any]) -> Action:
         """Return the right with which this node can read the most of a route."""
         allowed = (
-            action
-            for action in (Action.PAYLOAD_OPEN, Action.OWN)
-            if self._trust.book.probe(self._me.identity.tag, action, route.addr).allowed
+            action for action in (Action.PAYLOAD_OPEN, Action.OWN) if self._trust.allows(action, route)
         )
         return next(allowed, Action.META_READ)
 

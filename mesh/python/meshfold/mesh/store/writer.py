@@ -129,7 +129,7 @@ class RouteWriter:
                 "confirming", self.sender.confirm, problem=f"confirmation of {self.route.text}"
             )
             await self._scope.attempt("outbox", self._tidy, problem=f"outbox of {self.route.text}")
-            if why := self.sender.error or (outbox.is_full and "its outbox is full"):
+            if why := self.sender.obstacle or (outbox.is_full and "its outbox is full"):
                 self._scope.report("sending", f"{self.route.text} is not stored: {why}")
             else:
                 self._scope.clear("sending")

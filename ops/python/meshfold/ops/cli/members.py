@@ -368,7 +368,7 @@ def run(
         typer.Option(
             "--wait",
             metavar="SECONDS",
-            help="wait so long for a server that cannot be reached; default: until it is there",
+            help="how long a voter or a new node waits for its server; default: until it is there. Others start without it",
         ),
     ] = None,
 ) -> None:

@@ -191,6 +191,7 @@ class StoreHandlers:
                 schema_id=identity_of(query.schema),
                 retention=record.retention,
                 quota=ledger.quota(sender.name),
+                key_epochs=self._trust.policy.record.epochs.vector(address.tokens, self._me.clock.now_ms()),
             )
 
     def _writer(self, identity: Identity, address: Address) -> Writer:
