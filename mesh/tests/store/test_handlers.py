@@ -9,7 +9,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from meshfold.core import Event, Rejected, Retry, Route, Schema
+from meshfold.core import Event, Rejected, Retry, Route, Schema, route
 from meshfold.core.errors import TransportTimeout, WiringError
 from meshfold.mesh import Bridge, Handler, Node
 from meshfold.testing import SimulatedMesh
@@ -326,3 +326,47 @@ async def test_what_was_handled_live_does_not_come_again_from_the_store(mesh: Si
     edge.graph.publish(COUNTS, 3)
     await shared.reached("stored", 120)
     assert saved == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("ending", ["stop", "kill"])
+async def test_what_a_handler_has_published_is_not_lost_behind_a_full_outbox(
+    mesh: SimulatedMesh, ending: str
+) -> None:
+    notices = route("office", "sms", "notices", schema=Schema.bytes())
+
+    async def office(node: Node, stop: asyncio.Event) -> None:
+        node.share(notices, contract="at_least_once", outbox_bytes=1 << 20)
+
+        @node.on(COUNTS)
+        async def notify(number: int) -> None:
+            node.graph.publish(notices, bytes([number]) * 200_000)
+
+    edge, sms, _ = await mesh.start("edge", "sms", ("office", office))
+    await mesh.command("store quota office 1MB")
+    await mesh.advance(5)
+    for number in range(16):
+        await stored(edge, range(number, number + 1))
+        await mesh.advance(0.3)
+    if ending == "kill":
+        mesh.kill("office")
+    await mesh.restart("office")
+    await mesh.command("store quota office shared")
+    sent: set[int] = set()
+    sms.on(notices, name="send")(lambda notice: sent.add(notice[0]))
+    await mesh.until(lambda: sent == set(range(16)))
+
+
+async def test_a_producer_that_stops_with_a_full_outbox_loses_nothing(mesh: SimulatedMesh) -> None:
+    photos = route("edge", "door", "photos", schema=Schema.bytes())
+    edge, office = await mesh.start("edge", "office")
+    await mesh.command("store quota edge 1MB")
+    await edge.share(photos, contract="at_least_once", outbox_bytes=1 << 20).ready()
+    for number in range(16):
+        edge.graph.publish(photos, bytes([number]) * 200_000)
+        await mesh.advance(0.3)
+    edge = await mesh.restart("edge")
+    edge.share(photos, contract="at_least_once", outbox_bytes=1 << 20)
+    await mesh.command("store quota edge shared")
+    seen: list[int] = []
+    office.on(photos, name="look")(lambda photo: seen.append(photo[0]))
+    await mesh.until(lambda: seen == list(range(16)))

@@ -61,6 +61,10 @@ class SharedOutput(Protocol):
         """
         ...
 
+    async def wait_until_written(self) -> None:
+        """Return when all events that were published before the call are on the disk, or the route is closed."""
+        ...
+
 
 class Input(Protocol):
     """A named reader with the contract `effectively_once`."""
@@ -127,6 +131,11 @@ class Committer:
     def wake(self) -> None:
         """Commit soon."""
         self._wake.set()
+
+    async def wait_for_outputs(self) -> None:
+        """Return when all events that this node has published on durable routes before the call are on its disk."""
+        for output in [output for output in self.outputs if output.pending or output.staged]:
+            await output.wait_until_written()
 
     def delivered(self, events: int) -> None:
         """Note that an input has delivered a batch."""

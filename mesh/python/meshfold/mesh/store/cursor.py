@@ -12,6 +12,7 @@ Verbs
 
 Invariants
 - No saved position has an open event. An event that it has was finished, or its dead letter is on the disk, too.
+- What the user's code has published on durable routes for those events is on the disk before the position is.
 - A redriven dead letter stays until its events are finished.
 """
 
@@ -33,11 +34,11 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.readers import NotedProgress, NoteReader, ReaderOrder
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store.acknowledger import Acknowledger
+from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.crash_guard import STRIKES_MAX, CrashGuard
 from meshfold.mesh.store.dead_letters import ReaderLetter, ReaderLetters, id_of
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.follower import Follower
-from meshfold.mesh.store.local_store import LocalStore
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.progress import OpenBatch, Progress
@@ -49,6 +50,8 @@ __all__ = ("SAVE_S", "Cursor", "note_key")
 
 #: Seconds between two saved positions.
 SAVE_S: Final = 0.1
+#: Seconds that the last position waits for the outputs before it.
+OUTPUTS_S: Final = 3.0
 #: Events that an operator has skipped, and that the reader has not come to yet.
 SKIPPED_MAX: Final = 64
 
@@ -76,19 +79,20 @@ class Cursor:
         me: ThisNode,
         scope: Scope,
         log: Source,
-        store: LocalStore,
+        committer: Committer,
         route: Route[Any],
         options: ReadOptions,
     ) -> None:
         self._node = me.name
         self._scope = scope
         self._log = log
-        self._store = store
+        self._committer = committer
+        self._store = committer.store
         self.route = route
         self.options = options
         self.key = note_key(route, options)
         self.letters = ReaderLetters(me.clock, route, self.key)
-        self.guard = CrashGuard(scope, store, self.key)
+        self.guard = CrashGuard(scope, self._store, self.key)
         self.progress = Progress()
         self._acknowledger = Acknowledger(log, route)
         self._seeking = Seeking.of(options)
@@ -357,11 +361,23 @@ class Cursor:
         self.committed(written)
         return True
 
+    async def save_last(self) -> None:
+        """Note on the disk that the reader has ended. Its position stays as it was if outputs cannot be written soon."""
+        notes = self.notes(final=True)
+        try:
+            async with asyncio.timeout(OUTPUTS_S):
+                await self._committer.wait_for_outputs()
+        except TimeoutError:
+            notes = {}
+        await self.save(notes | self.guard.notes(running=False))
+
     async def _save_regularly(self) -> None:
         while True:
             await self.changed.wait()
             self.changed.clear()
-            if not await self.save():
+            notes = self.notes()
+            await self._committer.wait_for_outputs()
+            if not await self.save(notes):
                 self.changed.set()
             await asyncio.sleep(SAVE_S)
 

@@ -16,9 +16,9 @@ from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.readers import ReaderOrder
+from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.cursor import Cursor
 from meshfold.mesh.store.incoming import DurableRead
-from meshfold.mesh.store.local_store import LocalStore
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.progress import OpenBatch
@@ -44,13 +44,13 @@ class CursorRead(DurableRead):
         scope: Scope,
         log: DurableLog,
         source: Source | None,
-        store: LocalStore,
+        committer: Committer,
         route: Route[Any],
         options: ReadOptions,
     ) -> None:
         super().__init__(me.graph, me.clock, records.refusals, scope, source or log, route, options)
         self._problems = records.problems
-        self.cursor = Cursor(me, self._scope, source or log, store, route, options)
+        self.cursor = Cursor(me, self._scope, source or log, committer, route, options)
         self.registration = Registration(self._scope, log, self.cursor.note)
         #: why the last order was refused
         self.refusal = ""
@@ -178,4 +178,4 @@ class CursorRead(DurableRead):
             await self.registration.finish()
 
     async def _save_last(self) -> None:
-        await self.cursor.save(self.cursor.notes(final=True) | self.cursor.guard.notes(running=False))
+        await self.cursor.save_last()

@@ -23,8 +23,8 @@ from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.readers import ReaderOrder
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store.accounts import Account
+from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.cursor_read import CursorRead
-from meshfold.mesh.store.local_store import LocalStore
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.progress import OpenBatch
@@ -47,12 +47,12 @@ class HandlerRead(CursorRead):
         scope: Scope,
         log: DurableLog,
         source: Source | None,
-        store: LocalStore,
+        committer: Committer,
         route: Route[Any],
         options: ReadOptions,
         spec: HandlerSpec,
     ) -> None:
-        super().__init__(me, records, scope, log, source, store, route, options)
+        super().__init__(me, records, scope, log, source, committer, route, options)
         self._me = me
         self._trust = trust
         self._spec = spec

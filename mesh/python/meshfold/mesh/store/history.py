@@ -64,7 +64,7 @@ class HistoryRead(CursorRead):
         route: Route[Any],
         options: ReadOptions,
     ) -> None:
-        super().__init__(me, records, scope, log, source, committer.store, route, options)
+        super().__init__(me, records, scope, log, source, committer, route, options)
         self._node = me.name
         self._committer = committer
         self._in_cut = options.contract == "effectively_once"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import threading
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from meshfold.mesh.live.base import Bridge, Level
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.committer import Committer
+from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.entry import EntryHeader
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
@@ -190,6 +192,12 @@ class DurableShare(Bridge):
             self._committer.wake()
         return True
 
+    async def wait_until_written(self) -> None:
+        """Return when all events that were published before the call are on the disk, or the bridge is closed."""
+        seq = self._queue.last_seq()
+        await poll_until(lambda: self._state == "closed" or self._queue.sealed_seq >= seq or not self.pending)
+        await self.writer.wait_until_written()
+
     def acknowledged(self, level: str, seq: int, snapshot: int = 0) -> None:
         """Note that a reader or a link has the events up to a number, or so many parts of a snapshot."""
         if snapshot:
@@ -281,6 +289,9 @@ class DurableShare(Bridge):
         }
 
     async def _flush(self) -> None:
+        # What waits in memory would be lost, so it may exceed the size of the outbox.
+        self.outbox.limit_bytes += sys.maxsize
+        self._committer.wake()
         with contextlib.suppress(MeshfoldError):
             await self._reached("queued", CLOSE_S)
         if self._log.reachable:

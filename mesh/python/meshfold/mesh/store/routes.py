@@ -178,7 +178,7 @@ class DurableRoutes:
             scope,
             self.log,
             source,
-            self.committer.store,
+            self.committer,
             route,
             options,
             spec,

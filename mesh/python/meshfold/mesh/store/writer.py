@@ -16,6 +16,7 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.core.logs import get_logger
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.committer import Committer
+from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.entry import EntryHeader, Sealable
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
@@ -76,6 +77,11 @@ class RouteWriter:
     def stage(self, events: int, writing: int = 0) -> bool:
         """Do nothing, and return True. The batches of this output are sealed before they are added."""
         return True
+
+    async def wait_until_written(self) -> None:
+        """Return when the batches that were added before the call are on the disk, or the scope is closed."""
+        row = self.outbox.last
+        await poll_until(lambda: self._scope.closed or self.outbox.written >= row)
 
     def add(self, frames: list[bytes], events: int = 0) -> None:
         """Queue the frames of a batch for the disk and the broker."""
