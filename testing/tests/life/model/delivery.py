@@ -75,9 +75,9 @@ def _check_delays(history: History, consumer: str) -> Iterator[Violation]:
             if consumer == QUEUE:
                 # A job in its backoff holds up the later jobs of its key.
                 kiln = history.readings[failure.reading].kiln
-                for number, at in confirmed.items():
+                for number in confirmed:
                     if number > failure.reading and history.readings[number].kiln == kiln:
-                        confirmed[number] = max(at, failure.at)
+                        confirmed[number] = max(confirmed[number], failure.at)
     for row in history.handled:
         at = confirmed.pop(row.reading, None) if row.consumer == consumer else None
         if at is not None and row.at > history.deadline(at, CATCH_UP_S):
