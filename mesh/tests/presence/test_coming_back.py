@@ -87,3 +87,27 @@ async def test_a_name_stays_with_its_member_when_its_identity_has_ended(
     assert hub is not None
     with pytest.raises(ConfigError, match=f"belongs to the member {keys.tag.hex()}"):
         control_of(hub).members.check_free("edge", bytes(32))
+
+
+async def test_a_restored_image_is_accepted_and_shown_until_the_newer_life_speaks_again(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    edge, panel = await mesh.start("edge", "panel")
+    await mesh.stop(edge)
+    mesh.clone("edge", "image")
+    await mesh.start("edge")
+    edge = await mesh.restart("edge")
+    await check_flow(mesh, edge, panel)
+    await mesh.advance(1)
+    with mesh.pause("edge"):
+        # The voter knows the earlier lives only from its log.
+        await mesh.restart("hub")
+        await check_flow(mesh, await mesh.start("image"), panel)
+        await mesh.advance(6)
+        status = await mesh.status()
+        assert status.problems == []
+        assert [line for line in status.warnings if line.startswith("edge was restored from an older image")]
+        assert "from an older image replaces" in (await mesh.command("audit log --node hub --json")).out
+    await mesh.advance(5)
+    assert "two copies of edge" in str((await mesh.status()).problems)

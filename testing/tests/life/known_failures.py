@@ -52,13 +52,6 @@ _LIST: Final = (
         "not handled: queue",
     ),
     KnownFailure(
-        "restored_from_an_old_image",
-        "A gateway that is restored from an image counts as a clone of its dead self.",
-        "restore_an_old_image",
-        "status not clean: status",
-        says="two copies",
-    ),
-    KnownFailure(
         "refused_clone_still_stores",
         "A copy of a node that the operator has refused goes on writing durable routes.",
         "clone_is_refused",

@@ -9,9 +9,12 @@ Each record names the incarnation before it, and is on disk before the node send
 If the clock was set back, it is one more than in the record before. It orders the incarnations only; frames with earlier
 timestamps are accepted.
 
-A clone is a second copy of the same keys. It shows in two ways: an incarnation sends frames after its successor has started, or
-two incarnations name the same predecessor. It is then unknown which copy is the right one, so both are refused until an operator
-decides. After that, the other copy is refused, and all incarnations that follow it.
+A clone is a second copy of the same keys. It shows when an incarnation sends frames after a later one has started. It is then
+unknown which copy is the right one, so both are refused until an operator decides. After that, the other copy is refused, and all
+incarnations that follow it.
+
+Two incarnations with the same predecessor are a *restore*: the node runs from an older image. The restored one replaces the other.
+If that one, or its successor, is heard again, both are clones. A voter is never restored so, because it would have lost its votes.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from __future__ import annotations
 import struct
 from collections import OrderedDict
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final
 
 from meshfold.core.errors import FrameRejected
@@ -87,12 +91,17 @@ class _Life:
     record: StartRecord
     #: when this node received the record, in ms of the monotonic clock
     noted_ms: int
+    #: the timestamp from which on no earlier incarnation may send
+    since_hlc: int
+    #: whether it is a restore, which has replaced the incarnation before it in the list
+    is_restore: bool = False
 
 
 class StartBook:
     """The known incarnations of all nodes. Decides which incarnation may send frames."""
 
     def __init__(self) -> None:
+        #: by tag, in the order in which they were heard. The times of their starts may be those of wrong clocks
         self._lives: OrderedDict[bytes, list[_Life]] = OrderedDict()
         #: tag -> why both copies are refused, and their incarnations
         self._fenced: dict[bytes, tuple[str, bytes, bytes]] = {}
@@ -109,10 +118,12 @@ class StartBook:
         _, first, other = self._fenced.get(tag, ("", b"", b""))
         return {first: other, other: first}.get(incarnation)
 
-    def note(self, record: StartRecord, mono_ms: int) -> bool:
-        """Add a start record, and return whether it was new. Two records with the same predecessor reveal a clone.
+    def note(self, record: StartRecord, mono_ms: int, *, wall_ms: int = 0, may_restore: bool = False) -> bool:
+        """Add the start record of an incarnation that was just heard, and return whether it was new.
 
         :param mono_ms: the monotonic clock, in ms
+        :param wall_ms: the wall clock, in ms
+        :param may_restore: if not, two records with the same predecessor reveal a clone at once
         """
         if (record.tag, record.incarnation) in self._refused:
             return False
@@ -120,21 +131,29 @@ class StartBook:
             self._refuse(record.tag, record.incarnation)
             return True
         lives = self._lives.setdefault(record.tag, [])
-        known = [life.record for life in lives]
-        if any(other.incarnation == record.incarnation for other in known):
+        if any(life.record.incarnation == record.incarnation for life in lives):
             return False
-        for other in known:
-            if other.predecessor == record.predecessor:
-                both = f"{other.incarnation.hex()} and {record.incarnation.hex()}"
-                why = f"two incarnations follow {record.predecessor.hex()}: {both}"
-                self._fenced[record.tag] = why, other.incarnation, record.incarnation
-        lives.append(_Life(record, mono_ms))
-        lives.sort(key=lambda life: life.record.hlc)
+        predecessors = [life.record.predecessor for life in lives]
+        if record.incarnation in predecessors:
+            # Its last heartbeat came late.
+            lives.insert(predecessors.index(record.incarnation), _Life(record, mono_ms, record.hlc))
+        elif not lives or lives[-1].record.incarnation == record.predecessor:
+            lives.append(_Life(record, mono_ms, record.hlc))
+        else:
+            is_restore = record.predecessor in predecessors
+            replaced = [life.record.incarnation for life, later in pairwise(lives) if later.is_restore]
+            if record.predecessor in replaced or (is_restore and not may_restore):
+                self._fence(record.tag, lives[-1].record.incarnation, record.incarnation)
+            lives.append(_Life(record, mono_ms, max(record.hlc, wall_ms << 16), is_restore))
         del lives[:-LIVES_EACH_MAX]
         self._lives.move_to_end(record.tag)
         while len(self._lives) > NODES_MAX:
             self._lives.popitem(last=False)
         return True
+
+    def _fence(self, tag: bytes, first: bytes, second: bytes) -> None:
+        why = f"two incarnations run from one folder: {first.hex()} and {second.hex()}"
+        self._fenced.setdefault(tag, (why, first, second))
 
     def check(self, tag: bytes, incarnation: bytes, hlc: int | None, wall_ms: int, mono_ms: int) -> None:
         """Check whether an incarnation of a node may send a frame. Changes nothing.
@@ -154,7 +173,7 @@ class StartBook:
             return
         successor = self._successor(lives, incarnation)
         if successor is not None:
-            late = hlc is not None and hlc >= successor.record.hlc
+            late = hlc is not None and hlc >= successor.since_hlc
             if late or mono_ms > successor.noted_ms + START_OVERLAP_MS:
                 raise FrameRejected(
                     "incarnation", "the incarnation of the sender has ended", ended=incarnation
@@ -170,7 +189,7 @@ class StartBook:
             if life.record.predecessor == incarnation:
                 return life
             if life.record.incarnation == incarnation:
-                return lives[place + 1]
+                return lives[place + 1] if place + 1 < len(lives) else None
         return None
 
     def spoke(self, tag: bytes, incarnation: bytes, hlc: int, wall_ms: int) -> bool:
@@ -181,16 +200,16 @@ class StartBook:
         """
         if hlc >> 16 > wall_ms + SKEW_MS:
             return False
-        for life in self._lives.get(tag, []):
-            started = life.record
-            if started.predecessor == incarnation and hlc >= started.hlc and tag not in self._fenced:
-                self._fenced[tag] = (
-                    f"{incarnation.hex()} continues although {started.incarnation.hex()} has replaced it",
-                    incarnation,
-                    started.incarnation,
-                )
-                return True
-        return False
+        lives = self._lives.get(tag, [])
+        successor = self._successor(lives, incarnation)
+        if successor is None or hlc < successor.since_hlc or tag in self._fenced:
+            return False
+        newest = lives[-1].record.incarnation
+        if newest == incarnation:
+            return False
+        why = f"one continues although the other has replaced it: {incarnation.hex()} and {newest.hex()}"
+        self._fenced[tag] = why, incarnation, newest
+        return True
 
     def decide(self, refused: tuple[tuple[bytes, bytes], ...]) -> None:
         """Apply the decision of the voters about clones: the (tag, incarnation) of each refused copy."""
@@ -205,10 +224,13 @@ class StartBook:
                     self._refuse(tag, life.record.incarnation)
                 if (tag, life.record.incarnation) not in self._refused:
                     kept.append(life)
+            rivals = self._fenced.get(tag, ())[1:]
+            if any((tag, rival) in self._refused for rival in rivals):
+                del self._fenced[tag]
+                # The copy that goes on is the newest from now on.
+                kept.sort(key=lambda life: life.record.incarnation in rivals)
             if tag in self._lives:
                 self._lives[tag] = kept
-            if any((tag, rival) in self._refused for rival in self._fenced.get(tag, ())[1:]):
-                del self._fenced[tag]
 
     def _refuse(self, tag: bytes, incarnation: bytes) -> None:
         self._refused[tag, incarnation] = None

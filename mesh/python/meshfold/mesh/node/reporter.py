@@ -243,6 +243,8 @@ class Reporter:
             command = f"voter replace {name} NEW --key-file FILE" if votes else f"node retire {name}"
             text = f"{name} is silent: check its process and its network"
             yield Problem(ProblemKind.SILENT, name, "", text, f"if it is gone for good: `meshfold {command}`")
+        if self._voter.services is not None:
+            yield from self._voter.services.restores.problems()
         for tag, why in self._opener.starts.fenced.items():
             name = trust.directory.name_of(tag)
             text = f"ALARM: two copies of {name}, both refused: {why}"

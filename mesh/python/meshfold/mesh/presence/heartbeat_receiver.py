@@ -354,7 +354,9 @@ class HeartbeatReceiver:
         record = StartRecord.parse(raw, cluster=self._me.context.cluster)
         if record.node_pub != sender.node_pub or record.incarnation != incarnation:
             raise FrameRejected("incarnation", "the start record of another incarnation")
-        starts.note(record, self._me.clock.mono_ms())
+        clock = self._me.clock
+        may_restore = sender.tag not in self._trust.known_voters.replicas
+        starts.note(record, clock.mono_ms(), wall_ms=clock.now_ms(), may_restore=may_restore)
 
     def note_silent(self) -> None:
         """Note that producers which fell silent have ended without a clean stop."""

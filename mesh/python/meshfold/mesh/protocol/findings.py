@@ -39,6 +39,7 @@ _LISTED_KINDS: Final = frozenset(
         ProblemKind.SILENT,
         ProblemKind.CLOCK,
         ProblemKind.CLONE,
+        ProblemKind.RESTORED,
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,
         ProblemKind.BACKLOG,

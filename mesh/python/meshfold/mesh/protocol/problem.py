@@ -29,6 +29,8 @@ class ProblemKind(StrEnum):
     CLOCK = "clock"
     #: two processes run as one node
     CLONE = "clone"
+    #: a member runs from an older image of its folder
+    RESTORED = "restored"
     CONTROL_LOG = "control_log"
     BRIDGE = "bridge"
     BACKLOG = "backlog"
@@ -65,6 +67,7 @@ _FIXED_TEXT_KINDS: Final = frozenset(
         ProblemKind.SILENT,
         ProblemKind.CLOCK,
         ProblemKind.CLONE,
+        ProblemKind.RESTORED,
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,
         ProblemKind.BACKLOG,

@@ -27,7 +27,6 @@ from meshfold.mesh.protocol.members import (
 from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.member_registry import PREFIX
 from meshfold.security import Grant, Identity
 
 __all__ = ("MemberHandlers",)
@@ -94,7 +93,7 @@ class MemberHandlers:
                 fix=f"first: meshfold node retire {identity.name}",
                 item=identity.name,
             )
-        await self._control.log.delete(PREFIX + identity.tag.hex())
+        await self._control.members.forget(identity)
         return row
 
     async def _find(self, which: str) -> Identity:

@@ -14,11 +14,14 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.security import Identity
 
-__all__ = ("PREFIX", "RETIRED", "MemberRegistry")
+__all__ = ("LIVES", "PREFIX", "RESTORED", "RETIRED", "MemberRegistry")
 
 PREFIX: Final = "member/"
 #: Prefix of the log keys that mark retired nodes which the policy no longer names, before the public key in hex.
 RETIRED: Final = "retired/"
+#: Prefixes of the log keys with the last incarnations of a member, and with the time of its last restore, before its tag.
+LIVES: Final = "lives/"
+RESTORED: Final = "restored/"
 
 
 class MemberRegistry:
@@ -82,6 +85,11 @@ class MemberRegistry:
                 return
             self.check_free(identity.name, identity.node_pub)
             await self._log.put(key, identity.raw)
+
+    async def forget(self, member: Identity) -> None:
+        """Delete what the log has of a retired member. Raises as the log."""
+        for prefix in (LIVES, RESTORED, PREFIX):
+            await self._log.delete(prefix + member.tag.hex())
 
     def check_free(self, name: str, node_pub: bytes) -> None:
         """Return if the key may have the name.

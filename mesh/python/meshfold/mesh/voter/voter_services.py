@@ -33,6 +33,7 @@ from meshfold.mesh.voter.issuer_renewal import IssuerRenewal
 from meshfold.mesh.voter.key_handlers import KeyHandlers
 from meshfold.mesh.voter.login_revoker import LoginRevoker
 from meshfold.mesh.voter.member_handlers import MemberHandlers
+from meshfold.mesh.voter.restores import Restores
 from meshfold.mesh.voter.voter_changes import VoterChanges
 from meshfold.security import PolicyRecord
 
@@ -94,6 +95,7 @@ class VoterServices:
         self.store = StoreHandlers(me, trust, connection, records, responder, control.log)
         leader = LeaderHandlers(responder, control.policy_store)
         self.expected = ExpectedMembers(me, trust, control)
+        self.restores = Restores(me, trust, sealing.opener.starts, records.audit, control)
         self.contacts = ContactHandlers(
             me, trust, sealing.opener, responder, parts.bridges, control.members, self.expected, clock_check
         )
@@ -140,6 +142,7 @@ class VoterServices:
         )
         scope.every("renewing the issuers", LEAD_S, renewal.renew_if_due, quiet=TRANSIENT)
         scope.every("former issuers", FOLDER_S, self._issuers.revoke_due, quiet=TRANSIENT)
+        scope.every("restored members", EXPECTED_S, self.restores.record, quiet=TRANSIENT)
         scope.every("expected members", EXPECTED_S, self.expected.record, quiet=TRANSIENT)
 
     async def start(self) -> None:
