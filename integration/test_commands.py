@@ -128,6 +128,9 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
         lambda m: [m.ask("grant", "issue", "outsider", "edge/host/swap", "--action", "META_READ")["id"]],
         ("policy_epoch",),
     ),
+    "plan": (lambda m: [_rules(m)], ("revision", "changes", "rotates", "temporary")),
+    "apply": (lambda m: [_rules(m)], ("revision", "changes")),
+    "export": (lambda m: [], ("revision", "text")),
     "control usage": (lambda m: [], ("owners",)),
     "control ls": (lambda m: [], ("keys",)),
     "audit flow": (lambda m: [], ("routes", "unexplained")),
@@ -144,6 +147,11 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
 }
 #: Commands that other tests run, because they need a special mesh, such as one with a clone.
 ELSEWHERE = {"up", "ui", "node health", "node decide", "control rm"}
+
+
+def _rules(machine: Machine) -> str:
+    (machine.folder / "rules.toml").write_text("[roles.unused]\n")
+    return "rules.toml"
 
 
 def _token(machine: Machine) -> str:
@@ -281,7 +289,7 @@ def test_whoever_holds_no_grant_is_told_which_one_and_gets_exit_code_three(mesh:
         answer = mesh.meshfold(*command, *own)
         assert answer.returncode == 3, f"{command}: {answer.stderr}"
         assert answer.stdout == ""
-        assert "meshfold grant issue stranger" in answer.stderr
+        assert "to a role of stranger in rules.toml" in answer.stderr
         assert len(answer.stderr.strip().splitlines()) == 1, answer.stderr
 
 

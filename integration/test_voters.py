@@ -24,7 +24,9 @@ class Voters:
         self.machines = {name: Machine(folder / name) for name in NAMES}
         self.home = self.machines["hub-1"]
         options = [part for name in NAMES for part in ("--voter", name)]
-        made = self.home.ask("init", "--dir", "node", "--mesh", "plant", "--key-file", "root.key", *options)
+        made = self.home.ask(
+            "init", "--open", "--dir", "node", "--mesh", "plant", "--key-file", "root.key", *options
+        )
         for path in map(Path, made["carry"]):
             shutil.move(path, self.machines[path.name].folder / "node")
         conf = (self.home.folder / "node" / "nats-server.conf").read_text().splitlines()

@@ -46,6 +46,12 @@ _DENIALS: Final = {
 }
 #: Called for each new decision, and for each denial: (principal, action, address, decision).
 Decided = Callable[[bytes, Action, Address, Decision], None]
+#: Says how to allow what was refused, from the name of the node, the action, the address, and its name in messages.
+Advice = Callable[[str, Action, str, str], str]
+
+
+def _issue_a_grant(node: str, action: Action, address: str, what: str) -> str:
+    return f"to allow it, run: meshfold grant issue {node} {what} --action {action.name}"
 
 
 @dataclass(frozen=True)
@@ -67,7 +73,9 @@ class GrantBook:
         clock: Clock,
         directory: Callable[[bytes], Identity | None] = lambda tag: None,
         decided: Decided | None = None,
+        advice: Advice = _issue_a_grant,
     ) -> None:
+        self._advice = advice
         self._cluster = cluster
         self._roots = roots
         #: the wall clock; `wall_ns` is faster where it exists, which matters because every decision reads the clock
@@ -264,8 +272,8 @@ class GrantBook:
 
         :param principal: the tag of the node
         :param what: the name of the address in messages, if it is not a route
-        :raises GrantDenied: if no grant allows the action. The message names the node, the action, the route, and a command that
-            issues a grant
+        :raises GrantDenied: if no grant allows the action. The message names the node, the action, the route, and how to
+            allow it
         :raises GrantExpired: if the grant that allowed the action has expired
         :raises GrantRevoked: if the grant that allowed the action was revoked
         """
@@ -277,7 +285,7 @@ class GrantBook:
         what = what or address.short
         raise _DENIALS[decision.reason](
             f"{name} may not {action.name} {what}: {decision.because}",
-            fix=f"to allow it, run: meshfold grant issue {name} {what} --action {action.name}",
+            fix=self._advice(name, action, address.text, what),
             principal=name,
             action=action.name,
             route=what,

@@ -12,7 +12,7 @@ each level of the key tree, selects the key.
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import pairwise
 from typing import Final
 
@@ -55,6 +55,8 @@ class Keyring(Guarded):
         self.suite = 1
         #: rises whenever a key is erased or the epochs change, so that users derive their subkeys again
         self.revision = 0
+        #: is told the class and the route of a key that is missing, and returns whether it has the voters asked for it
+        self.on_missing: Callable[[str, Address], bool] = lambda key_class, address: False
 
     @property
     def epochs(self) -> Epochs:
@@ -185,7 +187,7 @@ class Keyring(Guarded):
                 self._cache.clear()
             self._cache[key_class, address.text, vector] = committed
             return committed
-        entitled = self._entitled(key_class, tokens)
+        entitled = self.on_missing(key_class, address) or self._entitled(key_class, tokens)
         raise KeyMissing(
             f"this node has no {_NAMES[key_class]} key of {address.short} for epoch {vector}"
             if entitled
@@ -215,6 +217,7 @@ class Keyring(Guarded):
                     self._recorded.clear()
                 self._recorded[key_class, address.text, vector] = committed
                 return committed
+        self.on_missing(key_class, address)
         raise KeyMissing(
             f"this node has no {_NAMES[key_class]} key of {address.short} for epoch {vector}",
             fix="a grant with REPLAY_READ includes the keys of the policy epochs that it names",

@@ -90,14 +90,15 @@ class SimulatedMesh:
         name: str,
         voters: Sequence[str],
         grace: Duration | None,
+        rules: str | Path | None,
         sites: list[SimulatedMesh] | None = None,
     ) -> SimulatedMesh:
         """Create a mesh as `meshfold init` does, and start it. Tests get theirs from the fixture, `simulate` or `add_site`."""
         mesh = cls(simulation, name, sites or [])
-        await mesh._init(voters, None if grace is None else check_grace(seconds_of(grace)))
+        await mesh._init(voters, None if grace is None else check_grace(seconds_of(grace)), rules)
         return mesh
 
-    async def _init(self, voters: Sequence[str], grace_ms: int | None) -> None:
+    async def _init(self, voters: Sequence[str], grace_ms: int | None, rules: str | Path | None) -> None:
         self.root_key.parent.mkdir()
         server = self._add_machine("broker")
         self._first_voter = voters[0] if voters else ""
@@ -109,6 +110,7 @@ class SimulatedMesh:
             voters=voters,
             url=BrokerProgram.url_of(server),
             grace_ms=grace_ms,
+            is_open=rules is None,
         )
         for folder in made.voter_folders:
             folder.rename(self._home.with_name(folder.name))
@@ -116,6 +118,8 @@ class SimulatedMesh:
         self._programs["broker"] = BrokerProgram(server, self.timeline, accounts)
         programs = [self._programs["broker"], *map(self._add_node, voters)]
         await self._start(programs, settle_s=0)
+        if rules is not None:
+            await self.apply(rules)
 
     @property
     def _home(self) -> Path:
@@ -454,6 +458,18 @@ class SimulatedMesh:
             raise CommandFailed(result)
         return result
 
+    async def apply(self, rules: str | Path) -> CommandResult:
+        """Put rules in force with `meshfold apply`. Running nodes have their new rights on return.
+
+        :param rules: the text of a `rules.toml`, or its path
+        :raises CommandFailed: if they are not valid
+        """
+        if isinstance(rules, str):
+            path = self.root_key.with_name("rules.toml")
+            path.write_text(rules)
+            rules = path
+        return await self.command(f"apply {shlex.quote(str(rules))}")
+
     async def status(self) -> Status:
         """Return what `meshfold status` finds: its `problems`, its `warnings`, and the nodes that are `silent`.
 
@@ -468,11 +484,16 @@ class SimulatedMesh:
     # Sites
 
     async def add_site(
-        self, name: str, *, voters: Sequence[str] = ("hub",), grace: Duration | None = None
+        self,
+        name: str,
+        *,
+        voters: Sequence[str] = ("hub",),
+        grace: Duration | None = None,
+        rules: str | Path | None = None,
     ) -> SimulatedMesh:
         """Create and start another mesh in the same simulation. The options are those of `simulate`."""
         self._simulation.check_inside()
-        return await SimulatedMesh.create(self._simulation, name, voters, grace, self._sites)
+        return await SimulatedMesh.create(self._simulation, name, voters, grace, rules, self._sites)
 
     async def link(
         self, other: SimulatedMesh, *, routes: Sequence[str] = (), back: Sequence[str] = (), options: str = ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final, Literal
 
 from meshfold.consensus import Fence
@@ -156,6 +157,8 @@ class BridgeFactory:
         trust.require(Action.META_READ, route)
         form: Literal["d", "m"] = "d" if trust.allows(Action.PAYLOAD_OPEN, route) else "m"
         self._bridges.check_room_to_read(route)
+        # So the key is here before the first frame, also if no voter runs by then.
+        self._scope.call_soon_threadsafe(partial(self._policy_sync.wildcard_routes.want, form, route.addr))
         bridge = IncomingBridge(
             self._me,
             trust,

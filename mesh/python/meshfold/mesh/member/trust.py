@@ -14,6 +14,7 @@ from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.route_claims import RouteClaims
 from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.rules.verbs import advice
 from meshfold.security import (
     Budgets,
     Grant,
@@ -49,6 +50,7 @@ class MeshTrust:
             clock=me.clock.physical,
             directory=directory.lookup,
             decided=records.refusals.on_decision,
+            advice=advice,
         )
         self.book.set_terms(directory.terms)
         self.known_voters.on_change(lambda: self.book.set_terms(directory.terms))

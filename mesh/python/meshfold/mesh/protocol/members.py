@@ -73,6 +73,8 @@ class RetiredMember(RecordedMember, frozen=True):
     """A member that is revoked from this policy epoch on."""
 
     policy_epoch: int
+    #: ids of the open tokens that admitted it, or would admit a node of its name
+    tokens: list[str]
 
 
 class ChooseCopy(ChangeRequest, frozen=True):

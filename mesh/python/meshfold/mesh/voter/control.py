@@ -35,6 +35,7 @@ from meshfold.mesh.voter.policy_signing import PolicySigning
 from meshfold.mesh.voter.policy_store import PolicyStore
 from meshfold.mesh.voter.raft_transport import RaftTransport, raft_id
 from meshfold.mesh.voter.roster_handlers import RosterHandlers
+from meshfold.mesh.voter.rules_log import RulesLog
 from meshfold.mesh.voter.shared_keys import SharedKeys
 from meshfold.mesh.voter.voter_log import group_folder, open_group
 from meshfold.security import Identity, KeyStore, KeyTree
@@ -69,7 +70,8 @@ class Control:
         self._elections = ElectionHandlers(me.context, me.keys, trust, responder, elections)
         RosterHandlers(me.clock, trust.book, responder, elections)
         self.authority = authority
-        self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority)
+        self.rules = RulesLog(log, is_open=authority.is_open)
+        self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority, self.rules)
         self.signing = signing
         responder.serve(GROUP_LEADER, self.group_leader)
         responder.serve(GROUP_STEP_DOWN, self.group_step_down)

@@ -22,6 +22,7 @@ from meshfold.mesh.member.enrolment import AuthorityFolder, capabilities_for
 from meshfold.mesh.member.enrolment.local_enrolment import (
     GRANT_MS,
     IDENTITY_MS,
+    OPERATOR,
     extension_ms,
     narrow_login,
     sign_login,
@@ -29,6 +30,7 @@ from meshfold.mesh.member.enrolment.local_enrolment import (
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.voter.renewal_terms import FOR_EVER, RENEWABLE, RenewalTerms, logged_terms
+from meshfold.mesh.voter.rules_log import RulesLog
 from meshfold.security import Grant, Identity
 
 __all__ = (
@@ -81,12 +83,13 @@ def is_revoked(grant: Grant, revoked: frozenset[bytes]) -> bool:
     return any(link.hash in revoked or link.subject_pub in revoked for link in grant.links)
 
 
-def is_default(grant: Grant, member: Identity) -> bool:
+def is_default(grant: Grant, member: Identity, *, is_open: bool) -> bool:
     """Whether an issuer gave this grant to the member for its name. It is renewable without a mark, as long as it is valid."""
     return (
         grant.tag == member.tag
         and len(grant.links) == 2
-        and grant.capabilities == capabilities_for(member.name)
+        and grant.capabilities
+        == capabilities_for(member.name, is_open=is_open, operator=member.name == OPERATOR)
     )
 
 
@@ -101,7 +104,11 @@ class CredentialRenewal:
         subjects: Subjects,
         log: RaftLog,
         authority: AuthorityFolder,
+        rules: RulesLog,
     ) -> None:
+        self._rules = rules
+        #: grants that are signed, and not yet in the log
+        self.being_written: dict[Grant, RenewalTerms] = {}
         self._context = context
         self._clock = clock
         self._trust = trust
@@ -129,7 +136,7 @@ class CredentialRenewal:
         """The terms on which a grant of a member is renewed. None if it ends with its own time."""
         terms = logged_terms(self._log, grant)
         if terms is None and (
-            is_default(grant, member)
+            is_default(grant, member, is_open=self._rules.is_open)
             or grant.hash.hex() in _local_grant(self._context.state_dir / "nodes", member)
         ):
             return FOR_EVER
@@ -171,7 +178,7 @@ class CredentialRenewal:
         ):
             member = _renew_identity(authority, member, now_ms)
             identity = member.raw
-        grants = self._renew_grants(member, valid, now_ms, grace_ms)
+        grants = self._renew_grants(member, valid, now_ms, grace_ms) | self.missing_by_rules(member, grace_ms)
         jwt = (
             sign_login(authority, member, [*valid, *grants], subjects, voters, now_ms, grace_ms)
             if login
@@ -180,13 +187,40 @@ class CredentialRenewal:
         narrow = narrow_login(authority, member, subjects, voters) if login else ""
         return Renewed(jwt, identity, narrow, grants)
 
+    def missing_by_rules(self, member: Identity, grace_ms: int) -> dict[Grant, RenewalTerms]:
+        """Sign the grants that the rules give a member, and of which it has no generation yet."""
+        now_ms = self._clock.now_ms()
+        wanted = self._rules.current.grants_of(member.name, now_ms)
+        if not wanted or self._trust.is_retired(member):
+            return {}
+        held = {
+            (grant.capabilities, logged_terms(self._log, grant)) for grant in self.renewable(member.node_pub)
+        }
+        held.update(
+            (grant.capabilities, terms)
+            for grant, terms in self.being_written.items()
+            if grant.tag == member.tag
+        )
+        fresh: dict[Grant, RenewalTerms] = {}
+        for capabilities, until_ms in wanted:
+            terms = RenewalTerms(by_rules=True, until_ms=until_ms)
+            if (capabilities, terms) not in held:
+                end_ms = terms.cut(now_ms + extension_ms(grace_ms) + GRANT_MS)
+                grant = self._authority.issuer.issue_grant(member.node_pub, capabilities, not_after_ms=end_ms)
+                if grant.not_after_ms > now_ms:
+                    fresh[grant] = terms
+        return fresh
+
     def _renew_grants(
         self, member: Identity, valid: list[Grant], now_ms: int, grace_ms: int
     ) -> dict[Grant, RenewalTerms]:
         held = [*valid, *self.renewable(member.node_pub)]
         by_terms: dict[RenewalTerms, list[Grant]] = {}
         for grant in held:
-            if (terms := self.terms_of(grant, member)) is not None:
+            terms = self.terms_of(grant, member)
+            if terms is not None and (
+                not terms.by_rules or self._rules.gives(member.name, grant, terms, now_ms)
+            ):
                 by_terms.setdefault(terms, []).append(grant)
         return {
             grant: terms

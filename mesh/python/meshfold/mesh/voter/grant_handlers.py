@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from meshfold.core.errors import (
+    ConfigError,
     FrameRejected,
     GrantDenied,
     GrantExpired,
@@ -28,6 +29,7 @@ from meshfold.mesh.member.authorization import (
     require_admin,
 )
 from meshfold.mesh.member.enrolment.link_grants import is_link_grant
+from meshfold.mesh.member.route_claims import parse_address
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, Nothing
@@ -66,6 +68,7 @@ from meshfold.mesh.protocol.members import MEMBER, MemberIdentity, MemberName
 from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers, Responder
+from meshfold.mesh.rules.verbs import advice
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.credential_renewal import GRANTS, is_revoked, logged_grants
 from meshfold.mesh.voter.former_issuers import copies_of
@@ -104,6 +107,7 @@ class GrantHandlers:
         self._store = control.policy_store
         self._members = control.members
         self._renewal = control.renewal
+        self._rules = control.rules
         #: held while a grant is revoked, so that it is not issued again meanwhile
         self.revoking = asyncio.Lock()
         self._challenges = Challenges(me.context.cluster, me.keys.node_pub)
@@ -158,10 +162,9 @@ class GrantHandlers:
         # A member without a grant is registered, too: its name is taken from now on.
         self._check_possession(sender, request)
         await self._members.note(sender)
+        self._store.named_routes[sender.tag] = [parse_address(route).text for route in request.routes]
         valid = await self._valid_grants(sender)
-        now_ms = me.clock.now_ms()
-        lapsed = (logged_terms(self._log, grant) for grant in self._renewal.renewable(sender.node_pub))
-        if not valid and not any(terms is not None and terms.lasts_beyond(now_ms) for terms in lapsed):
+        if not valid and not self._is_entitled(sender):
             raise self._no_grant(sender, grants, refused)
         sender = trust.directory.lookup(sender.tag) or sender
         renewed = self._renewal.renew(sender, valid, self._store.record.grace_ms, login=request.login)
@@ -192,6 +195,14 @@ class GrantHandlers:
             voters=[(trust.directory.lookup(voter.tag) or voter).raw for voter in trust.voters],
         )
 
+    def _is_entitled(self, member: Identity) -> bool:
+        """Whether a member without a valid grant has a right that has not ended."""
+        now_ms = self._me.clock.now_ms()
+        lapsed = (logged_terms(self._log, grant) for grant in self._renewal.renewable(member.node_pub))
+        return any(terms is not None and terms.lasts_beyond(now_ms) for terms in lapsed) or bool(
+            self._rules.current.grants_of(member.name, now_ms) and not self._trust.is_retired(member)
+        )
+
     async def keys_of(self, sender: Identity, request: KeysOf) -> KeyDelivery:
         """Answer `keys_of`: the policy and the key packet of another member, which the sender passes on and cannot open.
 
@@ -217,7 +228,7 @@ class GrantHandlers:
         was_revoked = any(link.hash in revoked for grant in grants for link in grant.links)
         return (GrantRevoked if was_revoked else GrantDenied)(
             f"{sender.name} holds no valid grant in this mesh" + (f" ({refused})" if refused else ""),
-            fix=f"issue one: meshfold grant issue {sender.name} ROUTE --action META_READ",
+            fix=advice(sender.name, Action.META_READ, ""),
             principal=sender.name,
             action="",
             route="",
@@ -253,10 +264,18 @@ class GrantHandlers:
         # The book has all of them before anything is awaited, so that another query does not renew them again.
         for grant in grants:
             self._book.add(grant, self._me.clock.now_ms())
-        for grant, terms in grants.items():
-            # The terms come first. Without them, the next leader would take the grant for one that nobody renews.
-            await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", terms.encode())
-            await self._note(grant)
+        revision = self._rules.revision
+        self._renewal.being_written.update(grants)
+        try:
+            for grant, terms in grants.items():
+                # The terms come first. Without them, the next leader would take the grant for one that nobody renews.
+                await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", terms.encode())
+                await self._note(grant)
+        finally:
+            for grant in grants:
+                self._renewal.being_written.pop(grant, None)
+            if grants and self._rules.revision != revision:
+                self._rules.late_grants += 1
 
     async def _note(self, grant: Grant) -> None:
         key = f"{GRANTS}{grant.hash.hex()}"
@@ -334,6 +353,12 @@ class GrantHandlers:
             )
         grant = Grant.parse(saved.value)
         require_admin(self._book, sender, "change grants", patterns_of(grant))
+        if _source(logged_terms(self._log, grant)) == "rules":
+            raise ConfigError(
+                f"the rules give this grant to {self._name_of(grant.subject_pub)}, so the voters would issue it again",
+                fix="change rules.toml and run `meshfold apply`, or retire the node",
+                item=request.id,
+            )
         async with self.revoking:
             generations = self._renewal.generations(grant, self._members.by_tag(grant.tag))
             now_ms = self._me.clock.now_ms()

@@ -1,6 +1,7 @@
 """Answers the queries about members: list, retire, remove.
 
-Retiring revokes the key and every grant of a member. Removing deletes its record, which is refused unless it was retired.
+Retiring revokes the key and every grant of a member. Its consumers are then deleted, and its leases are not
+extended. Removing deletes its record, which is refused unless it was retired.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from meshfold.mesh.protocol.members import (
 from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.invite_log import InviteLog
 from meshfold.security import Grant, Identity
 
 __all__ = ("MemberHandlers",)
@@ -76,7 +78,12 @@ class MemberHandlers:
                 grants = await self._grants(identity)
                 await store.revoke([identity.node_pub, *(grant.hash for grant in grants)], None)
         record = store.record
-        retired = RetiredMember(**structs.asdict(self._row(identity)), policy_epoch=record.policy_epoch)
+        tokens = InviteLog(self._control.log, self._control.authority).open_for(
+            identity.name, self._me.clock.now_ms()
+        )
+        retired = RetiredMember(
+            **structs.asdict(self._row(identity)), policy_epoch=record.policy_epoch, tokens=tokens
+        )
         return SignedChange(retired, record.encode())
 
     async def remove(self, sender: Identity, request: WhichMember) -> RecordedMember:

@@ -7,7 +7,7 @@ is published. One node publishes both, so the packets arrive first.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -39,7 +39,7 @@ from meshfold.security import Epochs, Grant, Identity, KeyTree, PolicyRecord, Ra
 from meshfold.security.codec import Reader
 from meshfold.security.epochs import DEPTH, OUTSIDE
 from meshfold.security.identity import utc
-from meshfold.security.key_tree import KEYED, path_of
+from meshfold.security.key_tree import keyed_paths
 
 __all__ = ("PolicyStore",)
 
@@ -102,6 +102,8 @@ class PolicyStore:
         self.record = PolicyRecord(me.context.cluster, voters_hash(trust.voters), 0, 0, grace_ms=grace_ms)
         self.plan = RotationPlan()
         self._past: list[Raise] = []
+        #: by tag: the addresses that each member has last named in a query for keys
+        self.named_routes: dict[bytes, list[str]] = {}
         #: key packets made since the start
         self.packets = 0
 
@@ -275,6 +277,7 @@ class PolicyStore:
             grants,
             hlc=self._me.clock.stamp(),
             epochs=self.record.epochs,
+            named=self.named_routes.get(grantee.tag, ()),
             past=self._past,
         )
 
@@ -380,16 +383,26 @@ class PolicyStore:
             held.hash in gone for held in self._trust.book.grants_of(grant.tag)
         )
 
+        return await self.revoke_and_rotate(gone, paths, members=holder_left)
+
+    async def revoke_and_rotate(
+        self, gone: Collection[bytes], paths: list[Path], *, members: bool
+    ) -> PolicyRecord:
+        """Revoke grants or keys, and give these nodes of the key tree new keys at once.
+
+        :param members: whether the members' key is replaced, too
+        """
+
         def revoked(record: PolicyRecord) -> PolicyRecord:
             epoch = record.policy_epoch + 1
             everything = [*paths, *shreddable_below(record.epochs, paths)]
             epochs = self._raised(record.epochs, everything, epoch, self._me.clock.now_ms())
-            return replace(record, policy_epoch=epoch, revoked=record.revoked | gone, epochs=epochs)
+            return replace(record, policy_epoch=epoch, revoked=record.revoked.union(gone), epochs=epochs)
 
-        if holder_left:
+        if members:
             await self._draw_members()
         record = await self.change(revoked)
-        await self._announce(paths, members=holder_left)
+        await self._announce(paths, members=members)
         return record
 
     async def prune(self, now_ms: int) -> bool:
@@ -516,18 +529,18 @@ class PolicyStore:
             grants = self.grants_with_keys(tag)
             if grantee is None or not grants or trust.directory.gone(tag, SILENT_S):
                 continue
-            if members or self._concerned(grants, paths):
+            if members or self._concerned(tag, grants, paths):
                 packet = self.packet_for(grantee, grants)
                 await self._connection.transport.publish(self._connection.subjects.node("k", tag), packet)
         await self.publish()
 
-    def _concerned(self, grants: list[Grant], paths: list[Path]) -> bool:
+    def _concerned(self, tag: bytes, grants: list[Grant], paths: list[Path]) -> bool:
         """Whether the holder of these grants needs a packet. A node with the key of an ancestor derives the new keys itself."""
         held = [
-            path_of(capability.pattern)
+            path
             for grant in grants
             for capability in grant.capabilities
-            if capability.actions & KEYED
+            for path in keyed_paths(capability, self.named_routes.get(tag, ()))
         ]
         for path in paths:
             outside = len(path) == DEPTH and self.record.epochs.outside(path)

@@ -34,6 +34,8 @@ from meshfold.mesh.voter.key_handlers import KeyHandlers
 from meshfold.mesh.voter.login_revoker import LoginRevoker
 from meshfold.mesh.voter.member_handlers import MemberHandlers
 from meshfold.mesh.voter.restores import Restores
+from meshfold.mesh.voter.rule_grants import RuleGrants
+from meshfold.mesh.voter.rule_handlers import RuleHandlers
 from meshfold.mesh.voter.voter_changes import VoterChanges
 from meshfold.security import PolicyRecord
 
@@ -92,7 +94,7 @@ class VoterServices:
         self._keyed_scope = scope.child("with keys")
         #: when the term of the issuers ends, and when the first fleet is left without a token; ms since 1970
         self.expires_ms: dict[str, int] = {}
-        self.store = StoreHandlers(me, trust, connection, records, responder, control.log)
+        self.store = StoreHandlers(me, trust, connection, records, responder, control.log, control.rules)
         leader = LeaderHandlers(responder, control.policy_store)
         self.expected = ExpectedMembers(me, trust, control)
         self.restores = Restores(me, trust, sealing.opener.starts, records.audit, control)
@@ -101,6 +103,8 @@ class VoterServices:
         )
         grants = GrantHandlers(me, trust, sealing.opener, requester, responder, leader, control)
         MemberHandlers(me, trust, leader, control, grants.revoking)
+        self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
+        RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)
         leader.serve(SITE_VOUCH, lambda sender, query: self._sites(control).vouch(sender, query))
         leader.serve(SITE_OPEN, lambda sender, query: self._sites(control).open(sender, query))
         self.keys = KeyHandlers(
@@ -158,6 +162,13 @@ class VoterServices:
         scope.every("expired grants", EXPIRY_S, self.grant_expiry.end_expired, quiet=TRANSIENT)
         forget = partial(forget_ended_grants, self._parts.me.clock, self.control, self._parts.clock_check)
         scope.every("ended grants", FORGET_S, forget, quiet=TRANSIENT)
+        scope.every(
+            "following the rules",
+            EXPIRY_S,
+            self._rule_grants.follow,
+            problem="the grants do not follow the rules",
+            quiet=TRANSIENT,
+        )
         scope.every("consumers", EXPIRY_S, self.store.consumer_check.run_if_due, quiet=TRANSIENT)
         scope.every("join tokens", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
         await self.admissions.server.start(self._keyed_scope)

@@ -29,6 +29,7 @@ from meshfold.ops.cli import (
     readers,
     recover,
     routes,
+    rules,
     service,
     status,
     store,
@@ -86,6 +87,8 @@ app.add_typer(members.node_app, name="node")
 app.command()(completion)
 for command in (nodes.ls, nodes.retire, nodes.rm, nodes.decide):
     members.node_app.command()(command)
+for command in (rules.plan, rules.apply, rules.export):
+    app.command()(command)
 app.command()(leader.leader)
 app.command()(recover.recover)
 app.command()(backup.backup)

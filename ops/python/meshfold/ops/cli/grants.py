@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 __all__ = (
     "app",
+    "grant_line",
     "revoke_grant",
 )
 
@@ -66,10 +67,11 @@ def ls(call: Invocation) -> None:
     """
 
     listing = call.run(lambda node: node.query(GRANT_LIST, NOTHING))
-    call.emit(listing, lambda listing: [_grant_line(grant) for grant in listing.grants])
+    call.emit(listing, lambda listing: [grant_line(grant) for grant in listing.grants])
 
 
-def _grant_line(grant: GrantRow) -> str:
+def grant_line(grant: GrantRow) -> str:
+    """Describe a grant in one line."""
     first, *others = grant.capabilities
     more = f" and {len(others)} more" if others else ""
     end = "renewed" if grant.ends_ms is None else _until(grant.ends_ms)

@@ -97,6 +97,12 @@ def init(
             help="how long routes work without a voter, and a revoked reader may read from a producer that hears none; default: 1h",
         ),
     ] = None,
+    is_open: Annotated[
+        bool,
+        typer.Option(
+            "--open", help="for development: every node may read everything and lead every election"
+        ),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Make a mesh: its sealed root, its issuer, its voters, and the configuration of a nats-server for it.
@@ -118,6 +124,7 @@ def init(
         url=nats,
         server_config=server_config,
         if_missing=if_missing,
+        is_open=is_open,
         grace_ms=None if grace is None else check_grace(parse_duration(grace, "--grace")),
     )
     folder = made.context.state_dir
@@ -146,6 +153,9 @@ def init(
                 f"move {path} to the machine of that voter, and start it there: meshfold node run --dir FOLDER"
                 for path in made.voter_folders
             ),
+            "the mesh is open: every node may read everything and lead every election"
+            if is_open
+            else f"say who may do what: meshfold apply rules.toml --context {folder}/context.json",
             f"let a node in:   meshfold invite NAME --context {folder}/context.json",
         ],
     )
@@ -257,7 +267,8 @@ def invite(
 
     chosen = issuing_context(context)
     assert chosen.authority_dir is not None
-    invites = Invites(AuthorityFolder.open(chosen.authority_dir))
+    authority = AuthorityFolder.open(chosen.authority_dir)
+    invites = Invites(authority)
     now_ms = time.time_ns() // 1_000_000
     if list_ or withdraw is not None:
         _list_or_withdraw(chosen, invites, withdraw, now_ms, as_json=as_json)
@@ -267,7 +278,9 @@ def invite(
         mesh=chosen.mesh,
         name=wanted,
         roles=("operator",) if operator else ("node",),
-        capabilities=() if no_grants else capabilities_for(wanted, operator=operator),
+        capabilities=()
+        if no_grants
+        else capabilities_for(wanted, is_open=authority.is_open, operator=operator),
         url=_url_of(nats or chosen.url),
         expires_ms=now_ms + int(parse_duration(for_, "--for") * 1000),
         site=chosen.site,

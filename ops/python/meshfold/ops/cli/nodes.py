@@ -54,7 +54,7 @@ def ls(call: Invocation) -> None:
 
 @on_mesh
 def retire(call: Invocation, node: Which) -> None:
-    """End a membership: its grants and its key are revoked, the keys it had are replaced. There is no way back.
+    """End a membership: its grants, leases and consumers end, and the keys it had are replaced. There is no way back.
 
     Example: meshfold node retire edge-1
     """
@@ -67,7 +67,13 @@ def retire(call: Invocation, node: Which) -> None:
 
     call.emit(
         call.run(lambda asking: asking.admin.change_policy(MEMBER_RETIRE, WhichMember(node), done)),
-        lambda answer: [f"{answer.name} {answer.id} is retired; policy epoch {answer.policy_epoch}"],
+        lambda answer: [
+            f"{answer.name} {answer.id} is retired; policy epoch {answer.policy_epoch}",
+            *(
+                f"a token can admit it again; to end that: meshfold invite --withdraw {token[:16]}"
+                for token in answer.tokens
+            ),
+        ],
     )
 
 

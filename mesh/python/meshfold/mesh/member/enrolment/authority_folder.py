@@ -5,6 +5,7 @@ root.sealed      identity root, grant root, broker operator and account keys, se
 broker.json      operator and account JWTs; public
 revoked.json     logins that the broker refuses
 issuer/          keys of the online issuer, its certificate and delegation
+access           `open` if every node may read everything and lead every election, else `closed`
 invites/         one file for each join token
 grace            the grace period of a new mesh in ms, if it is not the default
 
@@ -19,6 +20,7 @@ import threading
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -59,6 +61,7 @@ RETIRED_KEPT: Final = 1024
 _OWN: Final = ("identity.key", "grant.key", "enrol.key", "certificate", "delegation")
 _COPIED: Final = (
     "cluster",
+    "access",
     "broker.json",
     "issuer/account.key",
     f"issuer/{OPERATOR_KEY}",
@@ -124,10 +127,19 @@ class AuthorityFolder:
         """The mesh's id."""
         return self.issuer.cluster
 
+    @cached_property
+    def is_open(self) -> bool:
+        """Whether every node may read everything and lead every election, whatever the rules say. That is for development."""
+        path = self.path / "access"
+        return path.exists() and path.read_bytes() == b"open"
+
     @classmethod
-    def found(cls, path: Path, cluster: bytes, lock: RootLock, now_ms: int) -> AuthorityFolder:
+    def found(
+        cls, path: Path, cluster: bytes, lock: RootLock, now_ms: int, *, is_open: bool = False
+    ) -> AuthorityFolder:
         """Create the authority of a new mesh.
 
+        :param is_open: see `is_open`
         :raises ConfigError: if the folder holds one, or cannot be written
         """
         if (path / "root.sealed").exists():
@@ -147,6 +159,7 @@ class AuthorityFolder:
         )
         issuer = Issuer.generate(authority, not_before_ms=now_ms, not_after_ms=now_ms + TERM_MS)
         write_private(path / "cluster", cluster)
+        write_private(path / "access", b"open" if is_open else b"closed")
         _write_broker(path, accounts)
         issuer.save(path / "issuer")
         save_secret(path / "issuer" / "account.key", signing)

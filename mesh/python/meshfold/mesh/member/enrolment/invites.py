@@ -19,9 +19,9 @@ import msgspec
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import as_config_error, write_private
 from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
-from meshfold.mesh.member.enrolment.reserved_names import refuse_reserved_name
 from meshfold.mesh.protocol.members import InviteRow, PutInvite
 from meshfold.mesh.protocol.subjects import Subjects, cluster_text
+from meshfold.mesh.rules.reserved_names import refuse_reserved_name
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.security import Capability
 from meshfold.security.join import SECRET_BYTES, JoinToken

@@ -1,8 +1,8 @@
 """Local enrolment: a process that can read a mesh's authority becomes a member under a name of its choice.
 
-The name decides the grants. `outsider` gets none. Any other name gets OWN on the routes whose owner token is that name,
-META_READ and PAYLOAD_OPEN on `>`, and LEAD for every election. `operator` may administer everything, too. A name that
-begins with `link-` only owns its routes. Reserved names are refused.
+The name decides the first grant. `outsider` gets none. Any other name owns the routes whose owner token is that name. In an open
+mesh it may also read everything and lead every election. `operator` may administer everything. A name that begins with `link-` only
+owns its routes. Reserved names are refused. The rules add further grants.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ from meshfold.mesh.member.enrolment.grant_files import (
     save_grants,
 )
 from meshfold.mesh.member.enrolment.permissions import permissions
-from meshfold.mesh.member.enrolment.reserved_names import RESERVED_NAMES, refuse_reserved_name
 from meshfold.mesh.member.enrolment.restart_state import RestartState
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.protocol.subjects import Subjects
+from meshfold.mesh.rules.reserved_names import RESERVED_NAMES, refuse_reserved_name
+from meshfold.mesh.rules.verbs import ADMIN, READING
 from meshfold.mesh.transport import Login
 from meshfold.security import Capability, Grant, Identity, NodeKeys, Trust
 
@@ -202,17 +203,19 @@ def check_voters(names: Sequence[str]) -> None:
         )
 
 
-def capabilities_for(name: str, *, operator: bool = False) -> tuple[Capability, ...]:
+def capabilities_for(name: str, *, is_open: bool, operator: bool = False) -> tuple[Capability, ...]:
     """The capabilities that a name is granted when it enrols."""
     if name == OUTSIDER or name in RESERVED_NAMES:
         return ()
     if name.startswith(LINK_PREFIX) and not operator:
         return (Capability(Action.OWN, f"read.logical.{escape_token(name)}.>"),)
-    reading = Action.META_READ | Action.PAYLOAD_OPEN | Action.VALIDATE
-    everywhere = reading | Action.LEAD
-    if name == OPERATOR or operator:
-        everywhere |= Action.DEBUG_READ | Action.REPLAY_READ | Action.KEY_ADMIN
-    return (Capability(everywhere, ">"), *ownership_of(name))
+    if operator:
+        return (ADMIN, *ownership_of(name))
+    if is_open:
+        return (Capability(READING | Action.LEAD, ">"), *ownership_of(name))
+    # Its events, and its keys in the control log.
+    own = (f"{start}.{escape_token(name)}.>" for start in ("read.logical", "state.internal"))
+    return (*(Capability(READING, pattern) for pattern in own), *ownership_of(name))
 
 
 def ownership_of(name: str) -> tuple[Capability, ...]:
@@ -242,7 +245,9 @@ def _enrol(context: Context, name: str, now_ms: int) -> Enrolment:
     authority = AuthorityFolder.open(context.authority_dir)
     keys, identity = local_identity(authority, context.state_dir / "nodes", name, now_ms, ("node",))
     capabilities = capabilities_for(
-        name, operator=name == operator_of(authority.issuer.certificate.identity_pub)
+        name,
+        is_open=authority.is_open,
+        operator=name in (OPERATOR, operator_of(authority.issuer.certificate.identity_pub)),
     )
     folder = context.state_dir / "nodes" / escape_token(name)
     # The same grant is used at each start, so that revoking it has an effect.
