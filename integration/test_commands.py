@@ -114,6 +114,7 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "top": (lambda m: [], ("routes",)),
     "why": (lambda m: [latest(m)], ("event", "causes")),
     "doctor": (lambda m: [], ("checks",)),
+    "expiry": (lambda m: [], ("ends",)),
     "version": (lambda m: [], ("meshfold", "native", "server", "protocol")),
     "leader": (lambda m: ["control"], ("leader", "term", "token")),
     "route ls": (lambda m: [], ("routes",)),

@@ -97,3 +97,32 @@ async def sleep_for_half_a_year_later(plant: Plant, dice: Random) -> None:
     await _switch_off_for(plant, 215)
     await plant.catch_up()
     await _switch_off_for(plant, 180)
+
+
+async def three_years_pass(plant: Plant, dice: Random) -> None:
+    """Nobody gives a command that changes anything. Each month something is switched off, for a moment or for long."""
+    for month in range(36):
+        await plant.skip(f"{dice.randint(25, 36)}d")
+        await dice.choice(_OUTAGES)(plant, dice)
+        await plant.recover()
+        if month % 6 == 5:
+            await plant.measure("half a year")
+
+
+async def _restart_anything(plant: Plant, dice: Random) -> None:
+    await plant.restart(dice.choice([*plant.apps, *plant.voters, BROKER]), kill=dice.random() < 0.5)
+
+
+async def _a_machine_is_away(plant: Plant, dice: Random) -> None:
+    """It is a gateway, or one of several voters."""
+    names = [*plant.gateways, *(plant.voters if len(plant.voters) > 1 else ())]
+    async with plant.switched_off(dice.choice(names)):
+        await plant.skip(f"{dice.randint(1, 40)}d")
+
+
+async def _the_plant_is_closed(plant: Plant, dice: Random) -> None:
+    async with plant.switched_off(*plant.apps, *plant.voters, BROKER):
+        await plant.skip(f"{dice.choice((2, 20, 100))}d")
+
+
+_OUTAGES = (_restart_anything, _restart_anything, weekend_paused, _a_machine_is_away, _the_plant_is_closed)

@@ -13,7 +13,9 @@ from msgspec import structs
 
 from meshfold.core import Problems
 from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.authorization import administers
 from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.own_files import OwnFile, own_files
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
@@ -37,6 +39,7 @@ from meshfold.mesh.protocol.problem import (
 from meshfold.mesh.protocol.report import AskReport, DiskSpace, MemberRow, Report, SavedTask, VoterReport
 from meshfold.mesh.protocol.route_rows import AskRows
 from meshfold.mesh.rpc.clock_check import ClockCheck
+from meshfold.mesh.voter.ending_rights import ending_rights
 from meshfold.mesh.voter.voter_role import VoterRole
 from meshfold.security import Identity, Opener
 
@@ -114,6 +117,7 @@ class Reporter:
         sight.require_member()
         sums = await self._sums_for(sender, sight)
         voter = await self._voter_report(sight, elections=asked.elections)
+        files = list(own_files(me.context))
         echo_age_s = self._receiver.echo_age_s()
         grant_ends = (link.not_after_ms for grant in me.grants.values() for link in grant.links)
         return Report(
@@ -134,7 +138,8 @@ class Reporter:
             grants=len(me.grants),
             grants_expire_ms=min(grant_ends, default=None),
             expires_ms={"identity": me.identity.not_after_ms, **self._voter.expires_ms},
-            problems=self._problems(sight, sums.backlogs),
+            connection_ends_ms=self._connection_ends_ms(files),
+            problems=self._problems(sight, [*sums.backlogs, *self._endings(sender, files)]),
             failures=sum(graph.failures()[0] for graph in self._failover.graphs()),
             denials=records.refusals.denials,
             rejected=dict(records.refusals.rejected),
@@ -168,6 +173,22 @@ class Reporter:
             self._sums[key] = sums
         return sums
 
+    def _connection_ends_ms(self, files: list[OwnFile]) -> dict[str, int]:
+        ends_ms = {file.kind: file.ends_ms for file in files}
+        expires_s = self._connection.transport.login_expires_s
+        if expires_s is not None and self._me.context.login is None:
+            ends_ms["login"] = expires_s * 1000
+        return ends_ms
+
+    def _endings(self, sender: Identity, files: list[OwnFile]) -> Iterator[Problem]:
+        """Only administrators learn which grants others hold."""
+        now_ms = self._me.clock.now_ms()
+        for file in files:
+            yield from file.problems(self._me.name, now_ms)
+        control = self._voter.control
+        if control is not None and control.leads and administers(self._trust.book, sender):
+            yield from ending_rights(control, now_ms)
+
     def _disk(self) -> DiskSpace | None:
         try:
             usage = shutil.disk_usage(self._me.context.state_dir)
@@ -199,7 +220,7 @@ class Reporter:
             for unheard in expected.unheard():
                 yield MemberRow(unheard.name, False, expected.listened_s)
 
-    def _problems(self, sight: GrantedSight, backlogs: list[Problem]) -> list[Problem]:
+    def _problems(self, sight: GrantedSight, further: list[Problem]) -> list[Problem]:
         graphs = self._failover.graphs()
         sources = [(ProblemKind.NODE, self._records.problems)]
         sources += ((ProblemKind.APP, graph.problems) for graph in graphs)
@@ -209,7 +230,7 @@ class Reporter:
             *self._control_log_problems(),
             *self._member_problems(),
             *self._bridge_problems(sight),
-            *backlogs,
+            *further,
         ]
         forgotten = Counter[tuple[str, Severity]]()
         for kind, source in sources:

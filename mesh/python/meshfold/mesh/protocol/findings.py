@@ -31,6 +31,13 @@ STALL_S_MAX: Final = 5.0
 BACKLOG_S_MAX: Final = 10
 #: A queue inside a node is a backlog if it has more events than this, and more than arrive in a second.
 WAITING_MAX: Final = 10
+DAY_MS: Final = 86_400_000
+#: For each kind in `Report.expires_ms`: its name, so many days before its end it should have been renewed, and what to do then.
+_OVERDUE: Final = {
+    "issuer": ("the term of the issuers", 45, "start the voters that are away, and check their clocks"),
+    "identity": ("its identity", 45, "check that it reaches a voter"),
+    "join_token": ("the last token of a fleet", 7, "if more nodes are to join, run `meshfold invite` again"),
+}
 #: The kinds that a node may list. It must not pass its words off as a conclusion of the asker.
 _LISTED_KINDS: Final = frozenset(
     (
@@ -40,6 +47,7 @@ _LISTED_KINDS: Final = frozenset(
         ProblemKind.CLOCK,
         ProblemKind.CLONE,
         ProblemKind.RESTORED,
+        ProblemKind.ENDING,
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,
         ProblemKind.BACKLOG,
@@ -67,6 +75,7 @@ def findings(
         problems += (_listed(problem, name, reports, believed=believed) for problem in report.problems)
         problems += _of_connection(report)
         problems += _of_machine(report)
+        problems += _of_credentials(report)
         problems += _of_losses(report)
         problems += _of_dead_letters(report)
         if report.link is not None:
@@ -133,6 +142,15 @@ def _of_machine(report: Report) -> Iterator[Problem]:
         text = f"the event loop of {name} was {report.delay_ms} ms late"
         fix = "move calls that block to a thread, run apps outside the voters, or relieve the machine"
         yield Problem(ProblemKind.LOAD, name, "", text, fix, "warning")
+
+
+def _of_credentials(report: Report) -> Iterator[Problem]:
+    name = report.name
+    for kind, (what, days, fix) in _OVERDUE.items():
+        left_ms = report.expires_ms.get(kind, 2**62) - report.now_ms
+        if left_ms < days * DAY_MS:
+            when = f"ends in less than {left_ms // DAY_MS + 1} days" if left_ms >= 0 else "has ended"
+            yield Problem(ProblemKind.ENDING, name, kind, f"{name}: {what} {when}", fix, "warning")
 
 
 def _of_link(name: str, link: LinkReport) -> Iterator[Problem]:

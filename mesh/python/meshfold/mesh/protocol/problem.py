@@ -31,6 +31,8 @@ class ProblemKind(StrEnum):
     CLONE = "clone"
     #: a member runs from an older image of its folder
     RESTORED = "restored"
+    #: a right or a credential ends soon, and nobody renews it
+    ENDING = "ending"
     CONTROL_LOG = "control_log"
     BRIDGE = "bridge"
     BACKLOG = "backlog"
@@ -68,6 +70,7 @@ _FIXED_TEXT_KINDS: Final = frozenset(
         ProblemKind.CLOCK,
         ProblemKind.CLONE,
         ProblemKind.RESTORED,
+        ProblemKind.ENDING,
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,
         ProblemKind.BACKLOG,

@@ -97,6 +97,8 @@ class Report(Record, frozen=True, kw_only=True):
     grants_expire_ms: Figure | None
     #: when the first credential of each kind expires
     expires_ms: Counts
+    #: when what it connects with ends: its `login`, and `nats_credentials` and a `tls_certificate` if it was given any
+    connection_ends_ms: Counts = {}
 
     #: what the node itself has noticed. `findings` adds what follows from the figures
     problems: Annotated[list[Problem], msgspec.Meta(max_length=1024)] = []

@@ -139,6 +139,11 @@ class NatsTransport:
         return login_faults(self._login.jwt()) if self._login.jwt is not None else []
 
     @property
+    def login_expires_s(self) -> int | None:
+        """When the login in use expires, in seconds since 1970; None if it does not."""
+        return self._connection.expires_s if self._connection is not None else None
+
+    @property
     def narrow(self) -> bool:
         """Whether the current login can only ask for a new one, because the server refused the normal one."""
         return self._connection is not None and self._connection.narrow
@@ -320,7 +325,7 @@ class NatsTransport:
             await probe.abandon()
 
     def _renewal_in_s(self) -> float | None:
-        expires_s = self._connection.expires_s if self._connection is not None else None
+        expires_s = self.login_expires_s
         return None if expires_s is None else max(RENEW_S_MIN, (expires_s - time.time()) * RENEW_AT)
 
     async def renew(self) -> None:

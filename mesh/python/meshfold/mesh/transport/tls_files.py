@@ -44,6 +44,20 @@ class TlsFiles:
                 _log.warning("the earlier TLS files stay in use: %s", error)
         return self._context
 
+    def certificate_period_s(self) -> tuple[int, int] | None:
+        """Return when the client certificate on the disk begins and ends, in seconds since 1970. None if there is none."""
+        if self._cert is None:
+            return None
+        from cryptography import x509
+
+        try:
+            certificate = x509.load_pem_x509_certificate(Path(self._cert).read_bytes())
+        except (OSError, ValueError):
+            return None
+        return int(certificate.not_valid_before_utc.timestamp()), int(
+            certificate.not_valid_after_utc.timestamp()
+        )
+
     def _read(self) -> list[bytes]:
         """The contents of the files; empty if one cannot be read."""
         try:

@@ -186,7 +186,8 @@ class KeyHandlers:
             )
             for raised in self._store.listed()
         ]
-        return EpochList(rows, record.policy_epoch, record.suite)
+        root_since_ms = self._me.clock.now_ms() - await self._store.root_age_ms()
+        return EpochList(rows, record.policy_epoch, record.suite, root_since_ms)
 
     async def rotate(self, sender: Identity, request: RotateKey) -> SignedChange[Rotation]:
         """Answer `key_rotate`: begin a new epoch for a route, or for everything below a prefix."""

@@ -15,6 +15,7 @@ from meshfold.ops.cli import (
     backup,
     control,
     doctor,
+    expiry,
     grants,
     keys,
     leader,
@@ -103,6 +104,7 @@ app.command()(query.query)
 app.command()(up.up)
 app.command()(why.why)
 app.command()(doctor.doctor)
+app.command()(expiry.expiry)
 
 
 @app.command()
