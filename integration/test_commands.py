@@ -143,6 +143,7 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "invite": (lambda m: ["somebody"], ("mesh", "node", "id", "token")),
     "join": (lambda m: ["--dir", "second", "--token-file", _token(m)], ("mesh", "node", "id")),
     "node ls": (lambda m: [], ("nodes",)),
+    "node approve": (lambda m: ["guest"], ("name", "id", "dormant")),
     "node retire": (lambda m: ["guest"], ("name", "id", "retired", "policy_epoch")),
     "node rm": (lambda m: ["guest"], ("name", "id", "retired")),
 }

@@ -20,7 +20,15 @@ def test_no_voter_is_removed_before_every_pod_has_reported() -> None:
 
 def test_a_silent_member_is_kept_while_it_may_be_a_pod_that_is_cut_off() -> None:
     living = RecordedMember(
-        "web-1", "1", [], alive=True, retired=False, voter=False, incarnation=None, not_after_ms=0
+        "web-1",
+        "1",
+        [],
+        alive=True,
+        retired=False,
+        dormant=False,
+        voter=False,
+        incarnation=None,
+        not_after_ms=0,
     )
     members = [living, structs.replace(living, id="2", alive=False)]
     assert gone_members(members, pods=2) == set()

@@ -6,8 +6,9 @@ from datetime import UTC, datetime
 
 import pytest
 from absences import check_flow, switch_off_for
-from meshfold.core.errors import ConfigError, GrantDenied, GrantRevoked
+from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked
 from meshfold.mesh.member.enrolment import MemberFolder
+from meshfold.mesh.protocol.members import MEMBER_APPROVE, WhichMember
 from meshfold.testing import SimulatedMesh
 from meshfold.testing.broker.accounts import Account
 from node_parts import control_of, parts_of
@@ -111,3 +112,29 @@ async def test_a_restored_image_is_accepted_and_shown_until_the_newer_life_speak
         assert "from an older image replaces" in (await mesh.command("audit log --node hub --json")).out
     await mesh.advance(5)
     assert "two copies of edge" in str((await mesh.status()).problems)
+
+
+@pytest.mark.mesh(
+    rules='[roles.all]\nreads = ["edge/>"]\nadmin = true\ndormant_after = "2d"\n[nodes]\nall = ["*"]\n'
+)
+async def test_a_member_that_was_away_for_too_long_waits_for_an_approval(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    edge, panel = await mesh.start("edge", "panel")
+    await mesh.stop(edge)
+    await mesh.skip("3d")
+    edge = await mesh.start("edge")
+    await mesh.advance(5)
+    assert not parts_of(edge).policy_sync.is_online
+    (problem,) = (await mesh.status()).problems
+    assert problem.startswith("edge was last here at 2030-01-01")
+    assert problem.endswith("meshfold node approve edge")
+    with pytest.raises(GrantExpired, match="dormant after 2"):
+        await edge.query(MEMBER_APPROVE, WhichMember("edge"))
+    members = (await mesh.command("node ls --json")).json["nodes"]
+    assert [member["name"] for member in members if member["dormant"]] == ["edge"]
+    await mesh.command("node approve edge")
+    await mesh.until(lambda: parts_of(edge).policy_sync.is_online, 10)
+    await check_flow(mesh, edge, panel)
+    assert (await mesh.status()).problems == []

@@ -24,6 +24,8 @@ async def test_what_nobody_renews_is_listed_last_and_causes_a_warning_before_it_
     issue = "grant issue edge line-7/> --action OWN --json --for"
     soon = (await mesh.command(f"{issue} 13d")).json["id"]
     await mesh.command("invite later")
+    # By then the voter has found the token in its folder.
+    await mesh.advance(6)
     (warning,) = (await mesh.status()).warnings
     assert warning.startswith(f"the grant {soon[:12]} of edge ends at 2030-01-14")
     report = await edge.query(REPORT, AskReport(), node="hub")
@@ -40,7 +42,7 @@ async def test_what_nobody_renews_is_listed_last_and_causes_a_warning_before_it_
         ("login", "edge"),
         ("grant", "edge"),
     }
-    assert [(row["kind"], row["node"]) for row in ends if row["renewed_by"] != "voters"][0] == (
+    assert next((row["kind"], row["node"]) for row in ends if row["renewed_by"] != "voters") == (
         "join_token",
         "later",
     )

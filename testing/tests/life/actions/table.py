@@ -18,7 +18,7 @@ class Action:
     """:param run: does it, and undoes what would last"""
 
     run: Callable[[Plant, Random], Awaitable[None]]
-    #: how often it is drawn, compared with the others
+    #: how often it is drawn, compared with the others. With 0 it runs only if it is named
     weight: float = 1.0
     #: whether it needs a plant that works, so that no other action may overlap it
     alone: bool = False
@@ -37,6 +37,7 @@ _PREFETCHING: Final = only(QUEUE, release=Release(prefetch=256))
 _SHORT_STORE: Final = only(TABLE, SUMMARIES, release=Release(keep_events=20))
 #: A longer grace period gives longer logins, so that months pass in fewer steps.
 _FOR_MONTHS: Final = only(TABLE, grace="7d")
+_FOR_YEARS: Final = Layout((TABLE, SUMMARIES), gateways=1, workers=1, grace="7d", replay_grants=False)
 
 _TABLE: Final = (
     # Faults
@@ -117,6 +118,7 @@ _TABLE: Final = (
     Action(years.a_month_passes, 0.3, layout=_FOR_MONTHS),
     Action(years.months_pass_with_an_operator, 0.3, layout=_FOR_MONTHS),
     Action(years.months_pass_unattended, 0.3, layout=_FOR_MONTHS),
+    Action(years.three_years_pass, 0, layout=_FOR_YEARS),
     Action(years.weekend_off, 0.3, layout=only(TABLE)),
     Action(years.weekend_paused, 0.3, layout=only(TABLE)),
     Action(years.boot_in_1970, 0.3, layout=only(TABLE)),

@@ -266,6 +266,7 @@ class Reporter:
             yield Problem(ProblemKind.SILENT, name, "", text, f"if it is gone for good: `meshfold {command}`")
         if self._voter.services is not None:
             yield from self._voter.services.restores.problems()
+            yield from self._voter.services.control.dormancy.problems()
         for tag, why in self._opener.starts.fenced.items():
             name = trust.directory.name_of(tag)
             text = f"ALARM: two copies of {name}, both refused: {why}"

@@ -47,6 +47,7 @@ _LISTED_KINDS: Final = frozenset(
         ProblemKind.CLOCK,
         ProblemKind.CLONE,
         ProblemKind.RESTORED,
+        ProblemKind.DORMANT,
         ProblemKind.ENDING,
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,

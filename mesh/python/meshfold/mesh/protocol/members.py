@@ -1,4 +1,4 @@
-"""Calls that list, retire and remove members, and manage the tokens by which nodes join. Ids are in hex."""
+"""Calls that list, approve, retire and remove members, and manage the tokens by which nodes join. Ids are in hex."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ __all__ = (
     "INVITE_PUT",
     "INVITE_WITHDRAW",
     "MEMBER",
+    "MEMBER_APPROVE",
     "MEMBER_LIST",
     "MEMBER_REMOVE",
     "MEMBER_RETIRE",
@@ -51,6 +52,8 @@ class RecordedMember(Record, frozen=True):
     roles: list[str]
     alive: bool
     retired: bool
+    #: whether it was away for so long that it needs an approval
+    dormant: bool
     voter: bool
     incarnation: str | None
     #: the end of its identity
@@ -145,6 +148,15 @@ MEMBER_LIST: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=False,
+)
+MEMBER_APPROVE: Final = Call(
+    "member_approve",
+    WhichMember,
+    RecordedMember,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
 )
 MEMBER_RETIRE: Final = Call(
     "member_retire",

@@ -31,6 +31,8 @@ class ProblemKind(StrEnum):
     CLONE = "clone"
     #: a member runs from an older image of its folder
     RESTORED = "restored"
+    #: a member is back after too long, and waits for an approval
+    DORMANT = "dormant"
     #: a right or a credential ends soon, and nobody renews it
     ENDING = "ending"
     CONTROL_LOG = "control_log"
@@ -70,6 +72,7 @@ _FIXED_TEXT_KINDS: Final = frozenset(
         ProblemKind.CLOCK,
         ProblemKind.CLONE,
         ProblemKind.RESTORED,
+        ProblemKind.DORMANT,
         ProblemKind.ENDING,
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,

@@ -28,6 +28,7 @@ from meshfold.mesh.protocol.voters import RAFT_CHANNEL
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.voter.credential_renewal import CredentialRenewal
+from meshfold.mesh.voter.dormancy import Dormancy
 from meshfold.mesh.voter.election_handlers import ElectionHandlers, election_row
 from meshfold.mesh.voter.log_handlers import LogHandlers
 from meshfold.mesh.voter.member_registry import MemberRegistry
@@ -72,6 +73,7 @@ class Control:
         self.authority = authority
         self.rules = RulesLog(log, is_open=authority.is_open)
         self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority, self.rules)
+        self.dormancy = Dormancy(me.clock, trust, log, self.rules)
         self.signing = signing
         responder.serve(GROUP_LEADER, self.group_leader)
         responder.serve(GROUP_STEP_DOWN, self.group_step_down)
@@ -217,11 +219,11 @@ class Control:
 
 
 class LeaderHandlers:
-    """Registers handlers that only the leader runs. Other voters answer with `NotLeader`."""
+    """Registers handlers that only the leader runs. Other voters answer with `NotLeader`. A dormant member is refused."""
 
-    def __init__(self, responder: Responder, policy_store: PolicyStore) -> None:
+    def __init__(self, responder: Responder, control: Control) -> None:
         self._responder = responder
-        self._policy_store = policy_store
+        self._control = control
 
     def serve(
         self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
@@ -229,7 +231,8 @@ class LeaderHandlers:
         """Answer a call with `handler(sender, request)` from now on."""
 
         async def lead_and_answer(sender: Identity, request: RequestT) -> AnswerT:
-            await self._policy_store.lead()
+            await self._control.policy_store.lead()
+            self._control.dormancy.require_awake(sender)
             return await handler(sender, request)
 
         self._responder.serve(call, lead_and_answer)

@@ -108,6 +108,7 @@ class GrantHandlers:
         self._members = control.members
         self._renewal = control.renewal
         self._rules = control.rules
+        self._dormancy = control.dormancy
         #: held while a grant is revoked, so that it is not issued again meanwhile
         self.revoking = asyncio.Lock()
         self._challenges = Challenges(me.context.cluster, me.keys.node_pub)
@@ -162,6 +163,7 @@ class GrantHandlers:
         # A member without a grant is registered, too: its name is taken from now on.
         self._check_possession(sender, request)
         await self._members.note(sender)
+        await self._dormancy.note_seen(sender)
         self._store.named_routes[sender.tag] = [parse_address(route).text for route in request.routes]
         valid = await self._valid_grants(sender)
         if not valid and not self._is_entitled(sender):
@@ -214,6 +216,7 @@ class GrantHandlers:
         member = trust.directory.admit(request.identity)
         if request.wrap:
             trust.directory.take_wrap(member.tag, request.wrap)
+        self._dormancy.require_awake(member)
         valid = await self._valid_grants(member)
         if not valid or member.tag in self._opener.starts.fenced:
             raise self._no_grant(member, [], "")

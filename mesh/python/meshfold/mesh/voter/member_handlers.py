@@ -1,4 +1,4 @@
-"""Answers the queries about members: list, retire, remove.
+"""Answers the queries about members: list, approve, retire, remove.
 
 Retiring revokes the key and every grant of a member. Its consumers are then deleted, and its leases are not
 extended. Removing deletes its record, which is refused unless it was retired.
@@ -17,6 +17,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import Nothing
 from meshfold.mesh.protocol.members import (
+    MEMBER_APPROVE,
     MEMBER_LIST,
     MEMBER_REMOVE,
     MEMBER_RETIRE,
@@ -48,6 +49,7 @@ class MemberHandlers:
         self._trust = trust
         self._control = control
         handlers.serve(MEMBER_LIST, self.members)
+        handlers.serve(MEMBER_APPROVE, self.approve)
         handlers.serve(MEMBER_RETIRE, self.retire)
         handlers.serve(MEMBER_REMOVE, self.remove)
 
@@ -57,6 +59,20 @@ class MemberHandlers:
             require_action(self._trust.book, sender, Action.META_READ, "list members")
         rows = [self._row(member) for member in await self._control.members.all()]
         return RecordedMembers(sorted(rows, key=lambda row: (row.name, row.id)))
+
+    async def approve(self, sender: Identity, request: WhichMember) -> RecordedMember:
+        """Answer `member_approve`: let a dormant member come back. For any other, its absence counts from now on.
+
+        :raises ConfigError: if no member matches, several do, or it is retired
+        """
+        require_admin(self._trust.book, sender, "approve a member")
+        identity = await self._find(request.node)
+        if self._control.members.is_retired(identity.node_pub):
+            raise ConfigError(
+                f"{identity.name} is retired", fix="let it join again with a token", item=identity.name
+            )
+        await self._control.dormancy.approve(identity)
+        return self._row(identity)
 
     async def retire(self, sender: Identity, request: WhichMember) -> SignedChange[RetiredMember]:
         """Answer `member_retire`: revoke the key and every grant of a member.
@@ -140,6 +156,7 @@ class MemberHandlers:
             roles=list(identity.roles),
             alive=own or trust.directory.alive(identity.tag),
             retired=self._control.members.is_retired(identity.node_pub),
+            dormant=self._control.dormancy.is_dormant(identity),
             voter=identity.tag in trust.voters_by_tag,
             incarnation=incarnation.hex() if incarnation is not None else None,
             not_after_ms=identity.not_after_ms,

@@ -14,7 +14,7 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.security import Identity
 
-__all__ = ("LIVES", "PREFIX", "RESTORED", "RETIRED", "MemberRegistry")
+__all__ = ("LIVES", "PREFIX", "RESTORED", "RETIRED", "SEEN", "MemberRegistry")
 
 PREFIX: Final = "member/"
 #: Prefix of the log keys that mark retired nodes which the policy no longer names, before the public key in hex.
@@ -22,6 +22,8 @@ RETIRED: Final = "retired/"
 #: Prefixes of the log keys with the last incarnations of a member, and with the time of its last restore, before its tag.
 LIVES: Final = "lives/"
 RESTORED: Final = "restored/"
+#: The same for the time when it was last here.
+SEEN: Final = "seen/"
 
 
 class MemberRegistry:
@@ -88,7 +90,7 @@ class MemberRegistry:
 
     async def forget(self, member: Identity) -> None:
         """Delete what the log has of a retired member. Raises as the log."""
-        for prefix in (LIVES, RESTORED, PREFIX):
+        for prefix in (LIVES, RESTORED, SEEN, PREFIX):
             await self._log.delete(prefix + member.tag.hex())
 
     def check_free(self, name: str, node_pub: bytes) -> None:

@@ -80,7 +80,7 @@ class RuleGrants:
         return [
             self._compare(rules, member, held.get(member.node_pub, []), revoked)
             for member in sorted(members, key=lambda member: member.name)
-            if member.node_pub not in revoked
+            if not self._control.members.is_retired(member.node_pub)
         ]
 
     def _compare(

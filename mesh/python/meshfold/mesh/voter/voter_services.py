@@ -95,7 +95,7 @@ class VoterServices:
         #: when the term of the issuers ends, and when the first fleet is left without a token; ms since 1970
         self.expires_ms: dict[str, int] = {}
         self.store = StoreHandlers(me, trust, connection, records, responder, control.log, control.rules)
-        leader = LeaderHandlers(responder, control.policy_store)
+        leader = LeaderHandlers(responder, control)
         self.expected = ExpectedMembers(me, trust, control)
         self.restores = Restores(me, trust, sealing.opener.starts, records.audit, control)
         self.contacts = ContactHandlers(

@@ -86,7 +86,7 @@ app.add_typer(packs.app, name="pack")
 app.add_typer(members.app)
 app.add_typer(members.node_app, name="node")
 app.command()(completion)
-for command in (nodes.ls, nodes.retire, nodes.rm, nodes.decide):
+for command in (nodes.ls, nodes.approve, nodes.retire, nodes.rm, nodes.decide):
     members.node_app.command()(command)
 for command in (rules.plan, rules.apply, rules.export):
     app.command()(command)

@@ -104,9 +104,9 @@ def _of_reports(reports: Mapping[str, Report], voters: list[str]) -> Iterator[En
 
 def _of_grants(grants: list[GrantRow], now_ms: int) -> Iterator[Ending]:
     """A right with an end is listed with that end, though the voters renew its grant until then."""
-    for grant in grants:
-        if grant.revoked:
-            continue
+    valid = sorted((grant for grant in grants if not grant.revoked), key=lambda grant: grant.not_after_ms)
+    newest = {(grant.subject, tuple(grant.capabilities), grant.ends_ms): grant for grant in valid}
+    for grant in newest.values():
         if grant.ends_ms is None:
             yield Ending("grant", grant.subject, grant.id, grant.not_after_ms, "voters")
         elif now_ms < grant.ends_ms:

@@ -1,4 +1,4 @@
-"""`meshfold node ls`, `retire`, `rm` and `decide`: manage the members of a mesh."""
+"""`meshfold node ls`, `approve`, `retire`, `rm` and `decide`: manage the members of a mesh."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.members import (
+    MEMBER_APPROVE,
     MEMBER_LIST,
     MEMBER_REMOVE,
     MEMBER_RETIRE,
@@ -24,7 +25,7 @@ from meshfold.ops.cli.options import Invocation, on_mesh
 if TYPE_CHECKING:
     from meshfold.security import PolicyRecord
 
-__all__ = ("decide", "ls", "retire", "rm")
+__all__ = ("approve", "decide", "ls", "retire", "rm")
 
 Which = Annotated[str, typer.Argument(help="a member's name, or its id or the beginning of it")]
 
@@ -32,6 +33,8 @@ Which = Annotated[str, typer.Argument(help="a member's name, or its id or the be
 def _state(row: RecordedMember) -> str:
     if row.retired:
         return "retired"
+    if row.dormant:
+        return "dormant"
     return "here" if row.alive else "away"
 
 
@@ -50,6 +53,18 @@ def ls(call: Invocation) -> None:
         ]
 
     call.emit(call.run(lambda node: node.query(MEMBER_LIST, NOTHING)), lines)
+
+
+@on_mesh
+def approve(call: Invocation, node: Which) -> None:
+    """Let a member come back that was away for longer than the `dormant_after` of its role.
+
+    Example: meshfold node approve edge-1
+    """
+    call.emit(
+        call.run(lambda asking: asking.query(MEMBER_APPROVE, WhichMember(node))),
+        lambda answer: [f"{answer.name} {answer.id} may come back"],
+    )
 
 
 @on_mesh
