@@ -132,7 +132,7 @@ async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a:
         edge.share(LEVEL, contract="at_least_once")
         work = a.singleton("sums")(
-            lambda graph: graph.pipe(LEVEL).window(width=10, aggregate=sum_()).into(sums)
+            lambda graph: graph.pipe(LEVEL).window(width="10ns", aggregate=sum_()).into(sums)
         )
         await work.ready(WAIT_S)
         results = collect(edge, sums)
