@@ -136,7 +136,7 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "control ls": (lambda m: [], ("keys",)),
     "audit flow": (lambda m: [], ("routes", "unexplained")),
     "init": (lambda m: ["--dir", "other", "--key-file", "k"], ("mesh", "node", "id")),
-    "backup": (lambda m: ["saved", "--dir", "state", "--key-file", "state/root.key"], ("file", "bytes")),
+    "backup": (lambda m: ["saved", "--dir", "state"], ("file", "bytes")),
     "restore": (lambda m: ["saved", "--dir", "new", "--key-file", "state/root.key"], ("voter", "restored")),
     "service install": (lambda m: ["--dir", "other", "--user", "root", "--out", "."], ("units",)),
     "new app": (lambda m: [], ("files",)),

@@ -19,6 +19,7 @@ from typing import IO, Any, Final, Literal
 
 from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import ConfigError, DecodeError, FrameRejected, SchemaMismatch
+from meshfold.core.formats import Format
 from meshfold.core.links.inlet import Inlet
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, Subscribed
@@ -31,7 +32,7 @@ from meshfold.security.frame import SENDER_TAG
 
 __all__ = ("Recording", "ReplayedRecording", "begin_recording", "replay_file")
 
-MAGIC: Final = b"MFR1"
+MAGIC: Final = b"MFR%d" % Format.RECORDING.version
 #: The largest recording. Later frames are only counted.
 FILE_BYTES_MAX: Final = 16 * 1024**3
 FRAME_BYTES_MAX: Final = 1024 * 1024
@@ -145,6 +146,8 @@ def _parts(path: Path, route: Route[Any]) -> Iterator[tuple[str, bytes]]:
         file = path.open("rb")
     with file:
         head = file.read(len(MAGIC) + 2)
+        if head[:3] == MAGIC[:3] and head[3:4].isdigit():
+            Format.RECORDING.check(int(head[3:4]), path)
         size = struct.unpack(">H", head[-2:])[0] if len(head) == len(MAGIC) + 2 else 0
         address = file.read(size)
         if head[: len(MAGIC)] != MAGIC or address != route.address.encode():

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
+from meshfold._native import VERSION
 from meshfold.core import Problems
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.authorization import administers
@@ -25,6 +26,7 @@ from meshfold.mesh.node.granted_sight import GrantedSight
 from meshfold.mesh.node.route_tables import RouteTables
 from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.presence.heartbeats import Heartbeats
+from meshfold.mesh.protocol.figures import as_version_text
 from meshfold.mesh.protocol.findings import backlog_problems, bridge_problem
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING, FlowTotals, totals_of
 from meshfold.mesh.protocol.link_report import LinkReport
@@ -130,6 +132,9 @@ class Reporter:
             pid=os.getpid(),
             started_ms=me.started_ms,
             now_ms=me.clock.now_ms(),
+            version=VERSION,
+            app=as_version_text(me.context.app),
+            app_version=as_version_text(me.context.app_version),
             server=str(connection.transport.server.get("server_name") or "")[:256],
             connected=connection.transport.connected,
             echo_age_s=None if echo_age_s is None else round(echo_age_s, 3),

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec import structs
 
+from meshfold.mesh.protocol.figures import TEXT_CHARS_MAX
 from meshfold.mesh.protocol.flow_totals import backlogs_of, behind_text, reader_of
 from meshfold.mesh.protocol.leaders import answering_voters, control_of, groups_of
 from meshfold.mesh.protocol.link_report import LinkReport
@@ -38,6 +39,8 @@ _OVERDUE: Final = {
     "identity": ("its identity", 45, "check that it reaches a voter"),
     "join_token": ("the last token of a fleet", 7, "if more nodes are to join, run `meshfold invite` again"),
 }
+#: Nodes that a problem names for each version.
+NAMES_MAX: Final = 5
 #: The kinds that a node may list. It must not pass its words off as a conclusion of the asker.
 _LISTED_KINDS: Final = frozenset(
     (
@@ -83,6 +86,7 @@ def findings(
             problems += _of_link(name, report.link)
     if voters is not None:
         problems += _of_voters(reports, voters)
+        problems += _of_versions(reports)
         problems += _of_elections(reports, voters, all_answered=all_answered)
     return sorted(_distinct(problems), key=lambda problem: (problem.severity != "error", problem.line))
 
@@ -205,6 +209,25 @@ def _of_losses(report: Report) -> Iterator[Problem]:
         if spans["failed"] or spans["exported"]:
             fix = f"check the receiver of traces, or {fix}"
         yield Problem(ProblemKind.SPANS, name, "", f"{name}: spans were lost: {lost}", fix, "warning")
+
+
+def _of_versions(reports: Mapping[str, Report]) -> Iterator[Problem]:
+    """Differences are warnings, because every upgrade has them for a while."""
+    programs: dict[str, dict[str, list[str]]] = {}
+    for name, report in sorted(reports.items()):
+        programs.setdefault("Meshfold", {}).setdefault(report.version, []).append(name)
+        if report.app:
+            programs.setdefault(f"the app {report.app}", {}).setdefault(report.app_version, []).append(name)
+    for program, versions in programs.items():
+        if len(versions) > 1:
+            places = (f"{version or 'unknown'} at {_some(names)}" for version, names in versions.items())
+            text = f"nodes run different versions of {program}: {'; '.join(places)}"[:TEXT_CHARS_MAX]
+            yield Problem(ProblemKind.VERSIONS, "", program, text, "finish the upgrade", "warning")
+
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return ", ".join(names[:NAMES_MAX]) + more
 
 
 def _of_voters(reports: Mapping[str, Report], voters: Collection[str]) -> Iterator[Problem]:

@@ -56,6 +56,7 @@ class ProblemKind(StrEnum):
     UNANSWERED = "unanswered"
     VOTERS = "voters"
     IDLE_TASK = "idle_task"
+    VERSIONS = "versions"
 
 
 #: Problems of one kind that a report lists. Those of routes tend to come by the thousand, and to have one cause.

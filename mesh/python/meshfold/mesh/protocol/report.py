@@ -12,7 +12,7 @@ import msgspec
 
 from meshfold.mesh.protocol.call import Call, Count, Record
 from meshfold.mesh.protocol.elections import GroupRow
-from meshfold.mesh.protocol.figures import Counts, ElectionName, Figure, Measure, Name
+from meshfold.mesh.protocol.figures import Counts, ElectionName, Figure, Measure, Name, VersionText
 from meshfold.mesh.protocol.flow_totals import FlowTotals
 from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.problem import Problem
@@ -82,6 +82,10 @@ class Report(Record, frozen=True, kw_only=True):
     pid: Figure
     started_ms: Figure
     now_ms: Figure
+    #: of Meshfold. These three are empty if they are not known
+    version: VersionText = ""
+    app: VersionText = ""
+    app_version: VersionText = ""
 
     #: the name of its NATS server, and whether it is connected
     server: Name

@@ -3,6 +3,7 @@
 cluster          the mesh's id
 root.sealed      identity root, grant root, broker operator and account keys, sealed under a passphrase or key file
 broker.json      operator and account JWTs; public
+backup.pub       the key for which backups are encrypted, signed by the root
 revoked.json     logins that the broker refuses
 issuer/          keys of the online issuer, its certificate and delegation
 access           `open` if every node may read everything and lead every election, else `closed`
@@ -28,6 +29,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshfold.core.errors import ConfigError
+from meshfold.core.formats import Format
 from meshfold.mesh.base.files import as_config_error, write_private
 from meshfold.mesh.transport import Login
 from meshfold.mesh.transport.broker import (
@@ -38,6 +40,7 @@ from meshfold.mesh.transport.broker import (
     mint_user,
 )
 from meshfold.security import Authority, Issuer, seal_secret, unseal_secret
+from meshfold.security.backup import backup_key_record
 from meshfold.security.keys import destroy, load_secret, save_secret
 from meshfold.security.policy_record import GRACE_MS
 from meshfold.security.term import TERM_MS
@@ -51,6 +54,7 @@ SYSTEM_LOGIN_S: Final = 60
 #: Keys of the issuer beside `account.key`, which signs users: one signs newer accounts, the other logs in to update them.
 OPERATOR_KEY: Final = "operator.key"
 SYSTEM_KEY: Final = "system.key"
+BACKUP_KEY: Final = "backup.pub"
 #: The fields of `BrokerAccounts` that `broker.json` has in hex.
 _HEX_FIELDS: Final = ("account_pub", "system_pub")
 #: Logins of retired nodes issued until this time are refused, which is all of them. Seconds since 1970.
@@ -63,6 +67,7 @@ _COPIED: Final = (
     "cluster",
     "access",
     "broker.json",
+    BACKUP_KEY,
     "issuer/account.key",
     f"issuer/{OPERATOR_KEY}",
     f"issuer/{SYSTEM_KEY}",
@@ -158,8 +163,10 @@ class AuthorityFolder:
             operator, account, (signing_pub,), operator_signing=operator_signing, system_key=system
         )
         issuer = Issuer.generate(authority, not_before_ms=now_ms, not_after_ms=now_ms + TERM_MS)
+        Format.AUTHORITY_FOLDER.mark_folder(path)
         write_private(path / "cluster", cluster)
         write_private(path / "access", b"open" if is_open else b"closed")
+        write_private(path / BACKUP_KEY, backup_key_record(authority))
         _write_broker(path, accounts)
         issuer.save(path / "issuer")
         save_secret(path / "issuer" / "account.key", signing)
@@ -178,6 +185,7 @@ class AuthorityFolder:
 
         :raises ConfigError: if it does not exist, cannot be read or is damaged
         """
+        Format.AUTHORITY_FOLDER.check_folder(path)
         issuer = Issuer.load(path / "issuer")
         try:
             fields = msgspec.json.decode((path / "broker.json").read_bytes(), type=dict[str, str])
@@ -204,6 +212,7 @@ class AuthorityFolder:
         """
         for folder in (path, path / "issuer", path / "invites"):
             folder.mkdir(exist_ok=True, mode=0o700)
+        Format.AUTHORITY_FOLDER.mark_folder(path)
         for name in (*(f"issuer/{own}" for own in _OWN), *_COPIED):
             write_private(path / name, files[name])
         return cls.open(path)

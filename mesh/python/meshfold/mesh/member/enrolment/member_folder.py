@@ -20,6 +20,7 @@ from pathlib import Path
 import msgspec
 
 from meshfold.core.errors import ConfigError, FrameRejected
+from meshfold.core.formats import Format
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
@@ -84,6 +85,7 @@ class MemberFolder:
 
         :raises ConfigError: if none has, or a file cannot be used
         """
+        Format.STATE_FOLDER.check_folder(path)
         try:
             file = msgspec.json.decode((path / "member.json").read_bytes(), type=MemberFile)
         except FileNotFoundError:
