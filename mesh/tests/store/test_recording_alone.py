@@ -118,7 +118,10 @@ async def test_a_node_that_was_retired_during_an_outage_has_no_key_of_its_events
         await record(edge, [2])
         await mesh.command("node retire spy")
         mesh.kill("spy")
-        await record(edge, [3])
+        # The next run has to fetch the key under which the 2 waits.
+        mesh.kill("edge")
+        await mesh.advance(60)
+        bridge = await record(await mesh.restart("edge"), [3])
     await bridge.reached("durable")
     before, *during = await Reply(stored_epochs(office), parts_of(office).scope.loop)
     assert len(during) == 2 and all(epochs[0] > before[0] for epochs in during)

@@ -40,18 +40,6 @@ class KnownFailure:
 _LIST: Final = (
     # Keys and members
     KnownFailure(
-        "reader_away_over_a_rotation",
-        "With the grants of its invitation, a named reader that was off during a key rotation never goes on.",
-        "rotate_keys_while_a_reader_is_off",
-        "not handled: table",
-    ),
-    KnownFailure(
-        "queue_after_unrelated_node_left",
-        "After any node was retired, a worker that was off cannot read the state of its own queue.",
-        "retire_a_node_while_workers_are_off",
-        "not handled: queue",
-    ),
-    KnownFailure(
         "refused_clone_still_stores",
         "A copy of a node that the operator has refused goes on writing durable routes.",
         "clone_is_refused",

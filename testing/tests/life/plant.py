@@ -148,10 +148,6 @@ class Plant:
     async def issue_grants(self) -> None:
         """Issue the grants that nobody renews."""
         layout = self.world.layout
-        for name in (OFFICE, *self.workers) if layout.replay_grants else ():
-            await self.mesh.command(
-                f"grant issue {name} '>' --action REPLAY_READ --caveat epochs=0..4294967295 --for 80d"
-            )
         for name in self.workers if CONTROL in layout.parts else ():
             await self.let_write(name)
 

@@ -331,5 +331,5 @@ def _limits(capability: Capability) -> tuple[tuple[int, int], ...]:
     return tuple(
         (int(caveat.kind), caveat.limit)
         for caveat in capability.caveats
-        if caveat.kind not in (CaveatKind.EPOCHS, CaveatKind.SINCE_MS)
+        if caveat.kind is not CaveatKind.SINCE_MS
     )

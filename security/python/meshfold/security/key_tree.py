@@ -27,12 +27,11 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action
 from meshfold.security.capability import Capability, has_wildcard, pattern_covers
-from meshfold.security.epochs import DEPTH, OUTSIDE, Epochs, Raise, Vector
+from meshfold.security.epochs import DEPTH, OUTSIDE, Epochs, Vector
 from meshfold.security.grant import Grant
 from meshfold.security.identity import Identity
 from meshfold.security.key_store import CLASSES, KeyStore
 from meshfold.security.keys import NodeKeys
-from meshfold.security.past_keys import past_slots
 
 __all__ = (
     "CLASSES",
@@ -47,6 +46,8 @@ __all__ = (
 )
 
 PACKET_DOMAIN: Final = b"MF1 keys"
+#: What the count in a packet can say.
+PACKET_KEYS_MAX: Final = 65_535
 
 _ACTION_CLASSES: Final = {
     Action.META_READ: ("m",),
@@ -221,19 +222,12 @@ class KeyTree:
             derived[slot] = child_key(parent, key_class, path, vector[-1])
         return derived[slot]
 
-    def past_entries(self, grants: Iterable[Grant], past: Sequence[Raise]) -> dict[Slot, bytes]:
-        """Return the keys of earlier epochs that grants with REPLAY_READ include, except those that were shredded.
-
-        :param past: all key rotations since the mesh was created, in their order
-        """
-        keys: dict[Slot, bytes] = {}
-        for key_class, path, vector in past_slots(grants, past):
-            if vector[0] != OUTSIDE:
-                if self.store.has_root(vector[0]):
-                    keys[key_class, path, vector] = self.key(key_class, path, vector)
-            elif self.store.holds_outside(key_class, path, vector[-1]):
-                keys[key_class, path, vector] = self.store.outside(key_class, path, vector[-1])
-        return keys
+    def route_key(self, key_class: str, tokens: tuple[str, ...], vector: Vector) -> bytes | None:
+        """Return the key of one route for any epochs. None if it was shredded, or this voter has never had it."""
+        if vector[0] != OUTSIDE:
+            return self.key(key_class, tokens, vector) if self.store.has_root(vector[0]) else None
+        is_kept = self.store.holds_outside(key_class, tokens, vector[-1])
+        return self.store.outside(key_class, tokens, vector[-1]) if is_kept else None
 
     def _outside_entries(
         self, keys: dict[Slot, bytes], pattern: str, classes: set[str], epochs: Epochs, now_ms: int
@@ -260,7 +254,6 @@ class KeyTree:
         hlc: int,
         epochs: Epochs | None = None,
         named: Sequence[str] = (),
-        past: Sequence[Raise] = (),
     ) -> bytes:
         """Create a key packet with the keys that the grants include, and the members' keys.
 
@@ -269,15 +262,16 @@ class KeyTree:
         voter_tag 8 | grantee_tag 8 | hlc 8 | box_len 4 | HPKE box | signature 64
         box: n_members 1 | n x (epoch 2 | activate_ms 8 | key 32)
              | n 2 | n x (class 1 | n_tokens 1 | path | epochs u16 x (n_tokens + 1) | kc 32 | key 32)
-
-        :param past: all key rotations since the mesh was created, for grants that include earlier epochs
         """
-        held = list(grants)
-        by_slot = self.past_entries(held, past) | self.entries(held, epochs or Epochs(), hlc >> 16, named)
+        by_slot = self.entries(grants, epochs or Epochs(), hlc >> 16, named)
         members = self.store.members()
         body = bytes([len(members)])
         for epoch, activate_ms, key in members:
             body += struct.pack(">HQ", epoch, activate_ms) + key
+        if len(by_slot) > PACKET_KEYS_MAX:
+            raise FrameRejected(
+                "limit", f"the grants of {grantee.name} include more than {PACKET_KEYS_MAX} keys"
+            )
         body += struct.pack(">H", len(by_slot))
         parts: list[bytes] = []
         for (key_class, tokens, vector), key in sorted(by_slot.items()):

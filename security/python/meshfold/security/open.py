@@ -219,7 +219,7 @@ class Opener(Guarded):
         """Open a recorded event frame. Parameters are those of `open_events`.
 
         Checks that depend on the time of arrival are skipped, and so is the replay window. The caller must check that
-        REPLAY_READ is granted. Keys of earlier epochs come with that grant (`Keyring`).
+        REPLAY_READ is granted, and fetch the keys of earlier epochs (`Keyring.add_past`).
 
         :raises FrameRejected: with the reason of the first check that failed; `epoch` if this node has no key for the frame
         """

@@ -103,8 +103,8 @@ _TABLE: Final = (
     Action(versions.new_unit_while_jobs_wait, 0.5, layout=only(QUEUE)),
     # Members and keys
     Action(members.rotate_keys, 2),
-    Action(members.rotate_keys_while_a_reader_is_off, 0.5, layout=only(TABLE, replay_grants=False)),
-    Action(members.retire_a_node_while_workers_are_off, 0.5, layout=only(QUEUE, replay_grants=False)),
+    Action(members.rotate_keys_while_a_reader_is_off, 0.5, layout=only(TABLE)),
+    Action(members.retire_a_node_while_workers_are_off, 0.5, layout=only(QUEUE)),
     Action(members.gateway_joins, 0.5, alone=True),
     Action(members.gateway_is_retired, 0.5, alone=True),
     Action(members.reader_is_retired, 0.5, alone=True),

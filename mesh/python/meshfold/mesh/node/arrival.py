@@ -7,7 +7,6 @@ background until they succeed.
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
@@ -15,6 +14,7 @@ from typing import Final
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import Backoff, wait_for_event
 from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, GrantExpired, MeshfoldError
+from meshfold.core.logs import get_logger
 
 __all__ = ("Step", "arrive")
 
@@ -26,7 +26,7 @@ PROBLEM: Final = "alone"
 #: It may be called again after an error.
 Step = Callable[[], Awaitable[object]]
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 async def arrive(name: str, scope: Scope, steps: Sequence[Step]) -> None:

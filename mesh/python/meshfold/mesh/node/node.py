@@ -32,7 +32,7 @@ from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.handling import HandlesEvents
 from meshfold.mesh.node.inspector import Inspector
 from meshfold.mesh.node.loop_thread import LoopThread
-from meshfold.mesh.node.recording import Recording, ReplayedRecording, begin_recording, replay_file
+from meshfold.mesh.node.recording import Recording, ReplayedRecording, begin_recording
 from meshfold.mesh.node.session import Session
 from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.flow_totals import FlowAudit
@@ -290,7 +290,7 @@ class Node(HandlesEvents, DeclaresWork):
         """Read a route of another node into this graph: whole events with PAYLOAD_OPEN, else their metadata only.
 
         Without options it reads live, at most once. With them it reads a durable route from the store, as fast as this graph gives
-        credit, so attach observers first. `ready` raises `GrantDenied` if events from before a key rotation need REPLAY_READ.
+        credit, so attach observers first. It gets what was stored since this node has had its right. Earlier events need `reads_since`.
 
         :param contract: `at_least_once`, the default with `name` or `since`: after a crash, events that may be repeated are tainted
             DELIVERY_DUPLICATED. `effectively_once` saves the position with the operators' state and their output, and restores
@@ -416,19 +416,17 @@ class Node(HandlesEvents, DeclaresWork):
             )
         )
 
-    def replay(self, r: Route[Any], path: str | Path) -> ReplayedRecording:
+    def replay(self, r: Route[Any], path: str | Path) -> Reply[ReplayedRecording]:
         """Open a recording of a route. Return its events in order, and the number of refused frames by reason.
 
-        It needs a grant with REPLAY_READ that names a range of policy epochs (`--epochs`), with META_READ for metadata and
-        PAYLOAD_OPEN for payloads. Frames that were sealed in other epochs are refused as `epoch`.
+        It needs REPLAY_READ, with META_READ for metadata and PAYLOAD_OPEN for payloads. Frames whose key this node does not get
+        from the voters are refused as `epoch`.
 
         :raises GrantDenied: if this node holds no grant with REPLAY_READ on the route
         :raises ConfigError: if the file is not a recording of the route
+        :raises TransportTimeout, NoQuorum: if the voters do not answer
         """
-        session = self._running()
-        return replay_file(
-            session.me, session.trust.directory, session.trust.book, session.sealing.opener, r, Path(path)
-        )
+        return self._reply(self._running().replay(r, Path(path)))
 
     @staticmethod
     def _check_contract(contract: str) -> None:

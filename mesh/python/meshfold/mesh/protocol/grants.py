@@ -69,7 +69,7 @@ class ShowGrant(Record, frozen=True):
 
 
 class LinkCapability(CapabilityRow, frozen=True):
-    """A capability with its limits, such as `EPOCHS 1..3`."""
+    """A capability with its limits, such as `EVENTS_PER_S 100`."""
 
     caveats: list[str]
 

@@ -14,9 +14,10 @@ from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, KeyMissing, TransportTimeout
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.store.earlier_keys import EarlierKeys
 from meshfold.mesh.store.entry import pack, unpack
 from meshfold.mesh.store.row_log import Row
-from meshfold.security.epochs import Vector, pack_vector
+from meshfold.security.epochs import Vector, pack_vector, unpack_vector
 from meshfold.security.frame import KEY_EPOCHS
 from meshfold.security.reseal import DRAFT, reseal
 
@@ -42,9 +43,10 @@ def key_is_late(route: Route[Any]) -> TransportTimeout:
 class CurrentKeys:
     """Reseals the rows of one node."""
 
-    def __init__(self, me: ThisNode, sealing: Sealing) -> None:
+    def __init__(self, me: ThisNode, sealing: Sealing, earlier_keys: EarlierKeys) -> None:
         self._me = me
         self._sealing = sealing
+        self._earlier_keys = earlier_keys
 
     def epochs(self, route: Route[Any]) -> Vector:
         """Return the key epochs that a route has now, as far as this node knows."""
@@ -68,13 +70,24 @@ class CurrentKeys:
         """Return rows under the current key. One that is damaged, or whose key is gone, stays as it is: readers count its events.
 
         :raises TransportTimeout: if the route gets a new key meanwhile, which is not here yet
+        :raises MeshfoldError: as `EarlierKeys.fetch`
         """
         resealed = list[Row]()
         for row in rows:
+            if not _is_draft(row):
+                await self._fetch_key(route, row)
             resealed.append(self._resealed(route, row))
             if not len(resealed) % TURN_ROWS:
                 await asyncio.sleep(0)
         return resealed
+
+    async def _fetch_key(self, route: Route[Any], row: Row) -> None:
+        """A restart, or two minutes, remove a replaced key from the keyring."""
+        try:
+            self._sealing.keyring.recorded_key("d", route.addr, unpack_vector(row.frames[_ROW_EPOCHS]))
+        except KeyMissing:
+            if await self._earlier_keys.fetch(route, row.frames[_ROW_EPOCHS], payloads=True) == "not_ended":
+                raise key_is_late(route) from None
 
     def _resealed(self, route: Route[Any], row: Row) -> Row:
         sealing = self._sealing

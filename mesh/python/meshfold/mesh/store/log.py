@@ -12,7 +12,6 @@ from msgspec import structs
 from meshfold.consensus import Token
 from meshfold.core import Address, Route
 from meshfold.core.errors import (
-    KeyMissing,
     MeshfoldError,
     StoreDamaged,
     TransportTimeout,
@@ -62,15 +61,15 @@ from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.allowance import Allowance
 from meshfold.mesh.store.current_keys import CurrentKeys
+from meshfold.mesh.store.earlier_keys import EarlierKeys
 from meshfold.mesh.store.entry import EntryHeader, Origin, Sealable, events_in, fill_entries, pack
 from meshfold.mesh.store.entry_reader import RETRY_S, EntryReader
 from meshfold.mesh.store.follower import Follower, MeshBatches
 from meshfold.mesh.store.jetstream import JetStream
-from meshfold.mesh.store.opening import KEY_POLL_S, StoredOpener, key_is_gone
+from meshfold.mesh.store.opening import StoredOpener
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
 from meshfold.mesh.store.schemas import StoredSchemas
-from meshfold.security import Header, Identity, Opened
 from meshfold.security.seal import BatchFields
 from meshfold.security.stored import stored_address
 
@@ -118,11 +117,19 @@ class DurableLog:
         self._voters = voters
         self.policy_sync = policy_sync
         self._rule = rule
-        self.current_keys = CurrentKeys(me, sealing)
+        earlier_keys = EarlierKeys(me, trust, sealing.keyring, voters)
+        self.current_keys = CurrentKeys(me, sealing, earlier_keys)
         self.jetstream = JetStream(me, connection)
         self.proofs = Proofs(me.clock, trust.directory, trust.book, voters)
         self.opener = StoredOpener(
-            me, trust, sealing, policy_sync, self.proofs, records.problems, StoredSchemas(voters)
+            me,
+            trust,
+            sealing,
+            policy_sync,
+            self.proofs,
+            records.problems,
+            StoredSchemas(voters),
+            earlier_keys,
         )
         #: the last query `durable_declare` of each route, and its answer
         self._declared: dict[str, tuple[Declare, Declared]] = {}
@@ -247,27 +254,6 @@ class DurableLog:
         if len(meta) <= INLINE_BYTES_MAX:
             frames.append(sealer.events(address, meta=meta, payload=b"", **fields))
         return [frame.whole() for frame in frames]
-
-    async def open(
-        self, route: Route[Any], address: Address, frame: bytes, writer: Identity
-    ) -> Opened | None:
-        """Open a frame that `seal` made for an address. Wait for its key, and return None if that was shredded.
-
-        :raises GrantDenied: if this node needs REPLAY_READ for the key
-        :raises FrameRejected: if it is not valid
-        """
-        attempts = 0
-        while True:
-            try:
-                return self._sealing.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
-            except KeyMissing:
-                attempts += 1
-            if key_is_gone(
-                self._me, self._trust, self._sealing.keyring, route, Header.parse(frame), attempts
-            ):
-                return None
-            self.policy_sync.request_keys()
-            await asyncio.sleep(KEY_POLL_S)
 
     async def require_room(self, route: Route[Any], sizes: Sequence[int]) -> None:
         """Return if entries of these sizes fit into this node's quota together. Raises as `Allowance.require`."""

@@ -30,6 +30,7 @@ from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.voter.credential_renewal import CredentialRenewal
 from meshfold.mesh.voter.dormancy import Dormancy
 from meshfold.mesh.voter.election_handlers import ElectionHandlers, election_row
+from meshfold.mesh.voter.held_rights import HeldRights
 from meshfold.mesh.voter.log_handlers import LogHandlers
 from meshfold.mesh.voter.member_registry import MemberRegistry
 from meshfold.mesh.voter.policy_signing import PolicySigning
@@ -39,7 +40,7 @@ from meshfold.mesh.voter.roster_handlers import RosterHandlers
 from meshfold.mesh.voter.rules_log import RulesLog
 from meshfold.mesh.voter.shared_keys import SharedKeys
 from meshfold.mesh.voter.voter_log import group_folder, open_group
-from meshfold.security import Identity, KeyStore, KeyTree
+from meshfold.security import Grant, Identity, KeyStore, KeyTree
 
 __all__ = ("Control", "LeaderHandlers")
 
@@ -74,6 +75,7 @@ class Control:
         self.rules = RulesLog(log, is_open=authority.is_open)
         self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority, self.rules)
         self.dormancy = Dormancy(me.clock, trust, log, self.rules)
+        self.held_rights = HeldRights(me.clock, log, lambda: policy_store.record.revoked, self._is_renewed)
         self.signing = signing
         responder.serve(GROUP_LEADER, self.group_leader)
         responder.serve(GROUP_STEP_DOWN, self.group_step_down)
@@ -128,6 +130,11 @@ class Control:
             # Nobody has to be waited for, so the policy is in force before the first query.
             await policy_store.lead()
         return control
+
+    def _is_renewed(self, grant: Grant) -> bool:
+        holder = self.members.by_tag(grant.tag)
+        terms = None if holder is None else self.renewal.terms_of(grant, holder)
+        return terms is not None and terms.lasts_beyond(self._me.clock.now_ms())
 
     def allow_replicas(self) -> None:
         """Accept Raft messages of the voters and learners that are known now. This voter's log may not name them yet."""

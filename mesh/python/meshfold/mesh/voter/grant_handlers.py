@@ -109,6 +109,7 @@ class GrantHandlers:
         self._renewal = control.renewal
         self._rules = control.rules
         self._dormancy = control.dormancy
+        self._held_rights = control.held_rights
         #: held while a grant is revoked, so that it is not issued again meanwhile
         self.revoking = asyncio.Lock()
         self._challenges = Challenges(me.context.cluster, me.keys.node_pub)
@@ -287,6 +288,7 @@ class GrantHandlers:
                 raise FrameRejected("limit", f"more than {GRANTS_MAX} grants")
             if is_link_grant(grant):
                 await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", FOR_EVER.encode())
+            await self._held_rights.note(grant)
             await self._log.put(key, grant.raw)
 
     async def issue(self, sender: Identity, request: IssueGrant) -> SignedChange[GrantIssued]:

@@ -13,7 +13,16 @@ from typing import Final
 
 from meshfold.consensus import RaftLog
 from meshfold.core import Address
-from meshfold.core.errors import ConfigError, FrameRejected, NoQuorum, QueueFull, WiringError
+from meshfold.core.errors import (
+    ConfigError,
+    FrameRejected,
+    KeyMissing,
+    NoQuorum,
+    QueueFull,
+    TooLarge,
+    WiringError,
+)
+from meshfold.core.logs import get_logger
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Versioned
 from meshfold.mesh.member.connection import BrokerConnection
@@ -54,13 +63,15 @@ VOTERS_KEY: Final = "voters/list"
 NEXT_KEY: Final = "voters/next"
 #: The log key with the time at which the root's first epoch began, in ms since 1970. The record dates only later ones.
 FIRST_EPOCH_KEY: Final = "first-epoch"
-#: Prefix of the log keys of former raises, which grants for earlier epochs need.
+#: Prefix of the log keys of former raises. They tell when each key was used.
 PAST_PREFIX: Final = "epochs/"
-#: Former raises that are kept. Keys of epochs before them open nothing any more.
+#: Former raises below the root that are kept. Earlier epochs of shreddable routes cannot be read any more. Those of the root are all kept.
 PAST_MAX: Final = 16_384
 #: Shreddable routes of one owner, and of all. Each has an entry in every policy record.
 DECLARED_EACH_MAX: Final = 64
 DECLARED_MAX: Final = 512
+
+_log = get_logger("meshfold.mesh")
 
 
 class PolicyStore:
@@ -215,9 +226,16 @@ class PolicyStore:
             if key not in saved or saved[key].value != raw:
                 await self._log.put(key, raw)
         saved = await self._log.snapshot(PAST_PREFIX)
-        for key in sorted(saved)[:-PAST_MAX]:
+        past = {key: Raise.read(Reader(saved[key].value)) for key in sorted(saved)}
+        for key in [key for key, raised in past.items() if raised.path][:-PAST_MAX]:
             await self._log.delete(key)
-        self._past = [Raise.read(Reader(saved[key].value)) for key in sorted(saved)[-PAST_MAX:]]
+            del past[key]
+        self._past = list(past.values())
+
+    @property
+    def history(self) -> list[Raise]:
+        """The key rotations since the mesh was created. Some are in it twice."""
+        return [*self._past, *self.record.epochs.raises]
 
     async def change(self, make: Callable[[PolicyRecord], PolicyRecord]) -> PolicyRecord:
         """Replace the record. The new one is signed by a majority and logged on return.
@@ -278,7 +296,6 @@ class PolicyStore:
             hlc=self._me.clock.stamp(),
             epochs=self.record.epochs,
             named=self.named_routes.get(grantee.tag, ()),
-            past=self._past,
         )
 
     def _raised(self, epochs: Epochs, paths: Iterable[Path], policy_epoch: int, activate_ms: int) -> Epochs:
@@ -530,9 +547,16 @@ class PolicyStore:
             if grantee is None or not grants or trust.directory.gone(tag, SILENT_S):
                 continue
             if members or self._concerned(tag, grants, paths):
-                packet = self.packet_for(grantee, grants)
-                await self._connection.transport.publish(self._connection.subjects.node("k", tag), packet)
+                await self._send_packet(grantee, grants)
         await self.publish()
+
+    async def _send_packet(self, grantee: Identity, grants: list[Grant]) -> None:
+        """A packet that cannot be made concerns only its node. That asks for its keys, and gets the error."""
+        try:
+            packet = self.packet_for(grantee, grants)
+            await self._connection.transport.publish(self._connection.subjects.node("k", grantee.tag), packet)
+        except (FrameRejected, KeyMissing, TooLarge) as error:
+            _log.warning("%s gets no key packet: %s", grantee.name, error)
 
     def _concerned(self, tag: bytes, grants: list[Grant], paths: list[Path]) -> bool:
         """Whether the holder of these grants needs a packet. A node with the key of an ancestor derives the new keys itself."""

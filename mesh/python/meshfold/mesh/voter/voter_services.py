@@ -25,6 +25,7 @@ from meshfold.mesh.voter.admissions import Admissions
 from meshfold.mesh.voter.backup_schedule import BACKUP_CHECK_S, BackupSchedule
 from meshfold.mesh.voter.contact_handlers import ContactHandlers
 from meshfold.mesh.voter.control import Control, LeaderHandlers
+from meshfold.mesh.voter.earlier_key_handlers import EarlierKeyHandlers
 from meshfold.mesh.voter.ended_grants import forget_ended_grants
 from meshfold.mesh.voter.expected_members import ExpectedMembers
 from meshfold.mesh.voter.former_issuers import FormerIssuers
@@ -111,6 +112,7 @@ class VoterServices:
         self.keys = KeyHandlers(
             me, trust, sealing.opener, requester, leader, control, policy_sync, clock_check
         )
+        EarlierKeyHandlers(me, trust.book, records.audit, scope, leader, control)
         self.admissions = Admissions(
             me, trust, connection, records.refusals, parts.voter_client, leader, control, grants
         )

@@ -70,7 +70,10 @@ class LocalCopy:
     async def _open(self, row: Row) -> JournalRecord:
         route = self._journal
         writer = self._me.identity
-        parts = [await self._log.open(route, route.addr, frame, writer) for frame in unpack(row.frames)]
+        parts = [
+            await self._log.opener.open_bound(route, route.addr, frame, writer)
+            for frame in unpack(row.frames)
+        ]
         return msgspec.msgpack.decode(
             b"".join(part.payload or b"" for part in parts if part), type=JournalRecord
         )

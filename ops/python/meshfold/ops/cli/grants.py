@@ -53,7 +53,7 @@ Pattern = Annotated[
 NodeName = Annotated[str, typer.Argument(help="name of a member")]
 Caveats = Annotated[
     list[str] | None,
-    typer.Option("--caveat", help="events/s=N, bytes/s=N, open-bytes=N, epochs=A..B, since-ms=N"),
+    typer.Option("--caveat", help="events/s=N, bytes/s=N, open-bytes=N, since-ms=N"),
 ]
 Actions = Annotated[list[str], typer.Option("--action", help="META_READ, PAYLOAD_OPEN, OWN, LEAD, ...")]
 
@@ -223,7 +223,6 @@ def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
     kinds = {
         "events/s": CaveatKind.EVENTS_PER_S,
         "bytes/s": CaveatKind.BYTES_PER_S,
-        "epochs": CaveatKind.EPOCHS,
         "open-bytes": CaveatKind.OPEN_BYTES,
         "since-ms": CaveatKind.SINCE_MS,
     }
@@ -231,16 +230,12 @@ def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
     for text in texts:
         name, _, value = text.partition("=")
         try:
-            kind = kinds[name]
-            values = tuple(
-                int(number) for number in (value.split("..") if kind is CaveatKind.EPOCHS else [value])
-            )
-            caveats.append(Caveat(kind, values))
+            caveats.append(Caveat(kinds[name], (int(value),)))
             encode_caveats((caveats[-1],))
         except (KeyError, ValueError, FrameRejected):
             raise ConfigError(
                 f"{text!r} is not a caveat",
-                fix="events/s=N, bytes/s=N, open-bytes=N or epochs=A..B",
+                fix="events/s=N, bytes/s=N, open-bytes=N or since-ms=N",
                 item="--caveat",
             ) from None
     ordered = tuple(sorted(caveats, key=lambda caveat: caveat.kind))
