@@ -15,6 +15,13 @@ from node_parts import control_of, parts_of
 from storing import COUNTS, collect, store, values
 
 SETPOINT = route("edge", "line", "setpoint", schema=Schema.int())
+READER = """
+[roles.office]
+reads = ["*/line/*"]
+{more}
+[nodes]
+office = ["office"]
+"""
 
 
 async def rotate(mesh: SimulatedMesh, pattern: str = ">") -> None:
@@ -22,6 +29,7 @@ async def rotate(mesh: SimulatedMesh, pattern: str = ">") -> None:
     await mesh.advance(1)
 
 
+@pytest.mark.mesh(rules=READER.format(more=""))
 async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_across_rotations(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -33,6 +41,8 @@ async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_acros
         await store(edge, shared, [number])
         await rotate(mesh, pattern)
     await store(edge, shared, [3])
+    # Other rules replace its grant, and keep its right.
+    await mesh.apply(READER.format(more='calls = ["edge/line/mode"]'))
     await mesh.advance(3)
     for name in ("edge", "hub"):
         await mesh.stop(name)
@@ -45,6 +55,7 @@ async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_acros
     assert values(counts) == [0, 1, 2, 3]
 
 
+@pytest.mark.mesh(rules=READER.format(more=""))
 async def test_a_new_reader_begins_behind_what_was_stored_before_its_right(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -69,8 +80,7 @@ async def test_a_new_reader_begins_behind_what_was_stored_before_its_right(
     await mesh.until(lambda: counts)
     assert (values(counts), bridge.counters["dropped"]) == ([2], {"epoch_unknown": 1})
 
-    await bridge.close()
-    await mesh.command(f"grant issue office {COUNTS.text} --action REPLAY_READ")
+    await mesh.apply(READER.format(more="reads_since = 2030-01-01"))
     office = await mesh.restart("office")
     counts = collect(office)
     office.read(COUNTS, since="first")

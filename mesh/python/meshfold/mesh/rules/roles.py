@@ -73,7 +73,7 @@ class Role:
         for right in self.rights:
             for capability in right.capabilities(node):
                 yield capability
-                if right.verb == "reads" and self.reads_since_ms is not None:
+                if right.verb in ("reads", "runs") and self.reads_since_ms is not None:
                     since = Caveat(CaveatKind.SINCE_MS, (self.reads_since_ms,))
                     yield Capability(Action.REPLAY_READ, capability.pattern, (since,))
 

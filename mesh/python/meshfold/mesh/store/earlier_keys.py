@@ -73,7 +73,7 @@ class EarlierKeys:
         reading = " --action META_READ --action PAYLOAD_OPEN" if is_limited else ""
         return GrantDenied(
             f"{identity.name} may not read the events of {route.text} that were stored before it got its right",
-            fix=f"add `reads_since = {day}` to its role in rules.toml, or for a while run:"
+            fix=f"add `reads_since = {day}` to its role in rules.toml and run `meshfold apply`, or for a while:"
             f" meshfold grant issue {identity.name} {route.text}{reading} --action REPLAY_READ",
             principal=identity.name,
             action="REPLAY_READ",
