@@ -26,12 +26,15 @@ def test_a_reserved_name_is_no_voter_and_owns_nothing(name: str) -> None:
     assert not any(capability.actions & Action.OWN for capability in capabilities_for(name, is_open=True))
 
 
-async def test_only_an_invitation_that_says_so_gives_all_work(simulated_mesh: SimulatedMesh) -> None:
+async def test_only_a_rule_that_says_so_gives_all_work(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     refused = await mesh.command("invite work", check=False)
-    assert "--owner work" in refused.err
+    assert "cannot be named" in refused.err
+    for name in ("operator", "link-oslo"):
+        assert "belongs to the mesh" in (await mesh.command(f"invite {name}", check=False)).err
     plain = await mesh.start("plain")
     with pytest.raises(GrantDenied):
         await plain.election(TASK.election).campaign()
-    worker = await mesh.start("worker", owners=["work"])
+    await mesh.apply('[roles.worker]\nruns = ["*"]\n[nodes]\nworker = ["worker"]')
+    worker = await mesh.start("worker")
     await worker.election(TASK.election).campaign()

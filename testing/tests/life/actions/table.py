@@ -37,7 +37,7 @@ _PREFETCHING: Final = only(QUEUE, release=Release(prefetch=256))
 _SHORT_STORE: Final = only(TABLE, SUMMARIES, release=Release(keep_events=20))
 #: A longer grace period gives longer logins, so that months pass in fewer steps.
 _FOR_MONTHS: Final = only(TABLE, grace="7d")
-_FOR_YEARS: Final = Layout((TABLE, SUMMARIES), gateways=1, workers=1, grace="7d", replay_grants=False)
+_FOR_YEARS: Final = Layout((TABLE, SUMMARIES), gateways=1, workers=1, grace="7d")
 
 _TABLE: Final = (
     # Faults

@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
 from datetime import UTC, datetime
 from random import Random
 
-from meshfold.testing import CommandFailed
-
 from testing.tests.life.model.recovery import REPETITIONS
 from testing.tests.life.model.violation import RECORD_S
-from testing.tests.life.plant import BROKER, Plant
+from testing.tests.life.plant import BROKER, OFFICE, Plant
 
 
 async def _switch_off_for(plant: Plant, days: int) -> None:
     """Let time pass while everything is off."""
     async with plant.switched_off(*plant.apps, *plant.voters, BROKER):
         await plant.skip(f"{days}d")
-    with plant.trouble("grants have ended"):
-        await plant.mesh.advance(3)
-        # A node that has not come back gets none. The model reports it.
-        with contextlib.suppress(CommandFailed):
-            await plant.issue_grants()
 
 
 async def hours_pass(plant: Plant, dice: Random) -> None:
@@ -43,7 +35,7 @@ async def a_month_passes(plant: Plant, dice: Random) -> None:
 async def months_pass_with_an_operator(plant: Plant, dice: Random) -> None:
     for _ in range(REPETITIONS + 1):
         await plant.skip("22d")
-        await plant.issue_grants()
+        await plant.mesh.command(f"grant issue {OFFICE} 'press/>' --action reads --for 1d")
         await plant.catch_up()
         await plant.measure("three weeks")
 

@@ -52,7 +52,7 @@ class GrantRow(Record, frozen=True):
     not_after_ms: int
     revoked: bool
     source: GrantSource
-    #: when the right ends, if that is known. The voters renew the grant until then
+    #: when the right ends; None if it has no end. The voters renew the grant until then
     ends_ms: int | None
 
 
@@ -101,8 +101,6 @@ class IssueGrant(ChangeRequest, frozen=True):
     grant: bytes
     #: begin a new key epoch first, so that it opens nothing that was published before
     fresh: bool = False
-    #: if this is after the end of the grant, the voters renew it until then
-    until_ms: int = 0
 
 
 class Opens(Record, frozen=True):
@@ -119,7 +117,6 @@ class GrantIssued(Record, frozen=True):
     id: str
     policy_epoch: int
     opens: list[Opens]
-    #: when the right ends
     not_after_ms: int
 
 

@@ -114,7 +114,7 @@ class Admissions:
         if members.by_name(identity.name) is None and not self._trust.is_retired(identity):
             await self._grants.note_renewable(dict.fromkeys(grants, FOR_EVER))
             await members.note(self._trust.directory.admit(identity.raw))
-        if members.by_tag(identity.tag) is None:
+        if members.by_tag(identity.tag) is None or members.is_retired(identity.node_pub):
             return []
         grace_ms = self._control.policy_store.record.grace_ms
         await self._grants.note_renewable(self._control.renewal.missing_by_rules(identity, grace_ms))

@@ -295,39 +295,20 @@ class GrantHandlers:
         """Answer `grant_issue`: write a grant that the issuer signed, and tell its holder."""
         grant = Grant.parse(request.grant)
         require_admin(self._book, sender, "change grants", patterns_of(grant))
-        terms = self._temporary_terms(sender, grant, request.until_ms)
         self._book.add(grant, self._me.clock.now_ms())
         if request.fresh:
             for path in sorted({path_of(capability.pattern) for capability in grant.capabilities}):
                 await self._store.rotate(path, lead_ms=0)
-        if terms is None:
-            await self._note(grant)
-        else:
-            await self.note_renewable({grant: terms})
+        await self._note(grant)
         record = self._store.record
         opens = [
             self._opens(capability.pattern) for capability in grant.capabilities if capability.actions & KEYED
         ]
         await self.notify(grant.tag)
         return SignedChange(
-            GrantIssued(
-                grant.hash.hex(), record.policy_epoch, opens, max(request.until_ms, grant.not_after_ms)
-            ),
+            GrantIssued(grant.hash.hex(), record.policy_epoch, opens, grant.not_after_ms),
             record.encode(),
         )
-
-    def _temporary_terms(self, sender: Identity, grant: Grant, until_ms: int) -> RenewalTerms | None:
-        """The terms of a grant whose issuer ends before `until_ms`. None if the grant lasts long enough by itself.
-
-        :raises GrantDenied: unless the sender administers everything
-        :raises FrameRejected: if a node has passed the grant on. Renewing it would free it from the grant of that node
-        """
-        if until_ms <= grant.not_after_ms:
-            return None
-        require_admin(self._book, sender, "have a grant renewed")
-        if len(grant.links) != 2:
-            raise FrameRejected("depth", "only the grant of an issuer can be renewed")
-        return RenewalTerms(until_ms=until_ms)
 
     async def notify(self, tag: bytes) -> None:
         """Have a node whose grants have changed fetch them and a new login, if it is alive."""
@@ -447,9 +428,9 @@ class GrantHandlers:
 
 
 def _source(terms: RenewalTerms | None) -> GrantSource:
-    if terms is not None and terms.by_rules:
-        return "rules"
-    return "invitation" if terms == FOR_EVER else "temporary"
+    if terms is None:
+        return "temporary"
+    return "rules" if terms.by_rules else "invitation"
 
 
 def _with_caveats(capability: Capability) -> LinkCapability:

@@ -22,7 +22,7 @@ RENEWABLE: Final = "standing/"
 class RenewalTerms(msgspec.Struct, frozen=True, omit_defaults=True):
     """The terms of one right."""
 
-    #: whether the rules give it. If not, an invitation or an operator did
+    #: whether the rules give it. If not, an invitation did
     by_rules: bool = False
     #: when it ends, in ms since 1970; None if it has no end
     until_ms: int | None = None

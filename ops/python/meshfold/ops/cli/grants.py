@@ -31,7 +31,7 @@ from meshfold.ops.lookup.grants import revoke_grant
 if TYPE_CHECKING:
     from meshfold.mesh import Node
     from meshfold.mesh.member.context import Context
-    from meshfold.security import Caveat, PolicyRecord
+    from meshfold.security import Capability, Caveat, PolicyRecord
 
 __all__ = (
     "app",
@@ -100,6 +100,8 @@ def pattern_of(text: str, actions: Action) -> str:
     :raises ConfigError: if LEAD is combined with actions on routes
     :raises WiringError: if the text is neither a route nor a prefix
     """
+    if text.count("/") == 2 and not text.endswith(">") and actions & ~Action.DELEGATE == Action.WRITE_REQUEST:
+        return replace(Address.parse(text), plane="write", variant="request").text
     if text.endswith("/>"):
         tokens = text[:-2].split("/")
         if len(tokens) > 2:
@@ -108,7 +110,8 @@ def pattern_of(text: str, actions: Action) -> str:
             )
         for token in tokens:
             unescape_token(token)
-        return ".".join(("read", "logical", *tokens, ">"))
+        plane = "write" if actions & ~Action.DELEGATE == Action.WRITE_REQUEST else "read"
+        return ".".join((plane, "logical", *tokens, ">"))
     if text.endswith(">"):
         return text
     if not actions & Action.LEAD:
@@ -124,13 +127,30 @@ def pattern_of(text: str, actions: Action) -> str:
     return election_address(text).text
 
 
+def _rights(target: str, names: list[str]) -> tuple[Capability, ...]:
+    """Return what one verb of the rules allows, or what some actions do."""
+    from meshfold.mesh.rules.verbs import VERBS, capabilities_of
+    from meshfold.security import Capability
+
+    for verb in VERBS:
+        if names == [verb]:
+            return capabilities_of(verb, target)
+    actions = _action(names)
+    return (Capability(actions, pattern_of(target, actions)),)
+
+
 @app.command()
 @on_mesh
 def issue(
     call: Invocation,
     node_name: NodeName,
     pattern: Pattern,
-    action: Actions,
+    action: Annotated[
+        list[str],
+        typer.Option(
+            "--action", help="one verb of the rules, such as reads or calls; or actions, such as META_READ"
+        ),
+    ],
     for_: Annotated[str, typer.Option("--for", help="how long it holds")] = "1d",
     fresh: Annotated[
         bool,
@@ -143,18 +163,19 @@ def issue(
     ] = 0,
     caveat: Caveats = None,
 ) -> None:
-    """Sign a grant and note it in the control log; its holder has it at once if it runs, else from its next start.
+    """Give a node temporary access. It has it at once if it runs, else from its next start. Lasting rights belong in the rules.
 
-    Example: meshfold grant issue outsider edge/host/cpu --action META_READ --action PAYLOAD_OPEN
+    Example: meshfold grant issue outsider edge/host/cpu --action reads --for 2h
     """
     from meshfold.mesh.member.enrolment import AuthorityFolder
     from meshfold.ops.cli.issuer_context import issuing_context
     from meshfold.security import Capability, Caveat, CaveatKind
 
-    actions = _action(action) | (Action.DELEGATE if delegate else Action(0))
+    passing_on = Action.DELEGATE if delegate else Action(0)
     caveats = parse_caveats(caveat or [])
     seconds = parse_duration(for_, "--for", most_s=TEMPORARY_S_MAX)
-    text = pattern_of(pattern, actions)
+    rights = _rights(pattern, action)
+    text = rights[0].pattern
     chosen = issuing_context(call.context)
     assert chosen.authority_dir is not None
     issuer = AuthorityFolder.open(chosen.authority_dir).issuer
@@ -169,7 +190,7 @@ def issue(
             limits = (*others, Caveat(CaveatKind.SINCE_MS, (now_ms,)))
         grant = issuer.issue_grant(
             await key_of(node, chosen, node_name),
-            (Capability(actions, text, limits),),
+            [Capability(right.actions | passing_on, right.pattern, limits) for right in rights],
             not_after_ms=until_ms,
             policy_epoch=node.admin.policy.policy_epoch,
             depth_left=delegate,
@@ -180,7 +201,7 @@ def issue(
             meant = issued.id == grant.hash.hex() and issued.not_after_ms == until_ms
             return meant and (not fresh or epochs_of(policy, text) > before)
 
-        return await node.admin.change_policy(GRANT_ISSUE, IssueGrant(grant.raw, fresh, until_ms), done)
+        return await node.admin.change_policy(GRANT_ISSUE, IssueGrant(grant.raw, fresh), done)
 
     def lines(issued: GrantIssued) -> list[str]:
         newest = "" if fresh else ", and the newest value of every key"

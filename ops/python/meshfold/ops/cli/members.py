@@ -168,12 +168,21 @@ def _check_invited(name: str | None, uses: int, *, operator: bool) -> str:
     """
     from meshfold.core import escape_token
     from meshfold.mesh.member.enrolment.init_mesh import NAME_CHARS_MAX
+    from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
+    from meshfold.mesh.protocol.site_names import LINK_PREFIX
     from meshfold.security.join import FLEET_SUFFIX_CHARS
 
     longest = NAME_CHARS_MAX - (FLEET_SUFFIX_CHARS + 1 if uses > 1 else 0)
     if not name or escape_token(name) != name or len(name) > longest:
         raise ConfigError(
             f"{name!r} cannot be a node's name", fix=f"use a-z, 0-9 and -, at most {longest}", item="NAME"
+        )
+    first = name if uses == 1 else f"{name}-"
+    if first == OPERATOR or first.startswith(LINK_PREFIX):
+        raise ConfigError(
+            f"the name {name!r} belongs to the mesh: commands run as {OPERATOR}, and links as {LINK_PREFIX}SITE",
+            fix="choose another name",
+            item="NAME",
         )
     if operator and uses > 1:
         raise ConfigError(
