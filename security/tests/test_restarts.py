@@ -204,7 +204,7 @@ def test_two_starts_after_one_life_fence_both_until_an_operator_decides() -> Non
     assert lives.keys.tag in lives.book.fenced
     for name in (b"two", b"copy"):
         assert lives.reason(name, NOW_MS + 3000) == "incarnation"
-    assert lives.book.rival(lives.keys.tag, b"two-----") == b"copy----"
+    assert lives.book.rivals(lives.keys.tag, b"two-----") == [b"copy----"]
     lives.book.decide(((lives.keys.tag, b"copy----"),))
     assert lives.reason(b"copy", NOW_MS + 3000) == "incarnation"
     assert lives.reason(b"two", NOW_MS + 3000) == ""
@@ -224,7 +224,7 @@ def test_a_copy_that_began_in_the_place_of_the_life_decided_for_is_refused() -> 
     lives.start(b"one", b"", NOW_MS)
     lives.start(b"copy", b"one-----", NOW_MS + 1000)
     assert lives.reason(b"one", NOW_MS + 1001) == "incarnation"
-    assert lives.book.rival(lives.keys.tag, b"one-----") == b"copy----"
+    assert lives.book.rivals(lives.keys.tag, b"one-----") == [b"copy----"]
     lives.book.decide(((lives.keys.tag, b"copy----"),))
     assert lives.reason(b"one", NOW_MS + 2000) == ""
     assert lives.reason(b"copy", NOW_MS + 2000) == "incarnation"
@@ -291,7 +291,7 @@ def test_both_are_clones_if_the_replaced_life_is_heard_again(returning: bytes, w
         lives.start(returning, b"three---", later_ms)
     copies = (returning, b"next----")
     assert [lives.reason(copy, later_ms + 1) for copy in copies] == ["incarnation"] * 2
-    assert lives.book.rival(lives.keys.tag, copies[winner]) == copies[1 - winner]
+    assert lives.book.rivals(lives.keys.tag, copies[winner]) == [copies[1 - winner]]
     lives.book.decide(((lives.keys.tag, copies[1 - winner]),))
     assert lives.reason(copies[winner], later_ms + 2) == ""
     assert lives.reason(copies[1 - winner], later_ms + 2) == "incarnation"

@@ -37,15 +37,7 @@ class KnownFailure:
         )
 
 
-_LIST: Final = (
-    # Keys and members
-    KnownFailure(
-        "refused_clone_still_stores",
-        "A copy of a node that the operator has refused goes on writing durable routes.",
-        "clone_is_refused",
-        "published without a right: copy-1",
-    ),
-)
+_LIST: Final[tuple[KnownFailure, ...]] = ()
 KNOWN_FAILURES: Final = {failure.name: failure for failure in _LIST}
 
 

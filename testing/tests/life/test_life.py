@@ -51,9 +51,9 @@ def test_the_plant_runs_for_three_years_without_an_operator(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", KNOWN_FAILURES)
-def test_a_known_failure_still_fails_in_its_way(name: str) -> None:
-    check(Life(known=name))
+def test_each_known_failure_still_fails_in_its_way() -> None:
+    for name in KNOWN_FAILURES:
+        check(Life(known=name))
 
 
 @pytest.mark.parametrize(

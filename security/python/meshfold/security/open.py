@@ -95,6 +95,7 @@ class Opener(Guarded):
         access: AccessDecider,
         clock: Clock,
         keeper: PolicyKeeper | None = None,
+        starts: StartBook | None = None,
     ) -> None:
         super().__init__()
         self._keyring = keyring
@@ -118,7 +119,7 @@ class Opener(Guarded):
         #: chunks of incomplete batches: of live frames, and of recordings
         self.chunks = Reassembly()
         self._old_chunks = Reassembly()
-        self.starts = StartBook()
+        self.starts = starts or StartBook()
 
     def restore_windows(self, saved: bytes | None) -> None:
         """Restore the replay windows that the last run saved. Call it before the first frame; see `ReplayGuard.restore`."""

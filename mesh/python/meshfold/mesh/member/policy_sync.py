@@ -32,8 +32,10 @@ from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.security import PolicyRecord
 from meshfold.security.policy_record import GRACE_MS_MIN
 
-__all__ = ("PolicySync",)
+__all__ = ("OTHER_LIFE", "PolicySync")
 
+#: The problem that another process runs as this node. The decision about the copies ends it.
+OTHER_LIFE: Final = "other life"
 TICK_S: Final = 1.0
 #: Seconds between two requests for missing keys.
 REQUEST_KEYS_S: Final = 0.25
@@ -244,6 +246,9 @@ class PolicySync:
             sealing.keyring.erase()
         self._trust.directory.revoke_issuers(record.revoked)
         sealing.opener.starts.decide(record.decided)
+        own = self._me.identity.tag
+        if any(tag == own for tag, _ in record.decided) and own not in self._trust.starts.fenced:
+            self._records.problems.clear(OTHER_LIFE)
         self._erase_shredded(record)
         self._notify(record)
         self.pending.release()

@@ -43,6 +43,7 @@ class Sealing:
             trust.book,
             me.clock.physical,
             trust.policy,
+            trust.starts,
         )
         #: proves that a query is fresh where its stamp cannot
         self.nonce = FreshnessNonce()

@@ -23,6 +23,7 @@ from meshfold.security import (
     PolicyKeeper,
 )
 from meshfold.security.capability import matches
+from meshfold.security.starts import StartBook
 
 __all__ = ("MeshTrust",)
 
@@ -54,6 +55,8 @@ class MeshTrust:
         )
         self.book.set_terms(directory.terms)
         self.known_voters.on_change(lambda: self.book.set_terms(directory.terms))
+        #: the incarnations of the members, and their clones
+        self.starts = StartBook()
         self.budgets = Budgets()
         self.claims = RouteClaims(self.book, me.clock.mono_ns)
         self.policy = PolicyKeeper(

@@ -23,6 +23,7 @@ from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.catch_up import Producer
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.introduced import Introduced
+from meshfold.mesh.member.policy_sync import OTHER_LIFE
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.route_claims import RouteUse, parse_address
 from meshfold.mesh.member.this_node import ThisNode
@@ -329,13 +330,12 @@ class HeartbeatReceiver:
         """
         me = self._me
         opener = self._opener
-        if me.is_ours(sender) and heartbeat.start and me.start_record is not None:
-            life = incarnation.hex()
-            self._records.problems.report(
-                f"life {life}", f"ALARM: another process is this node, in its life {life}"
-            )
         if heartbeat.start:
             self._note_start(sender, incarnation, heartbeat.start)
+            is_twin = me.is_ours(sender) and me.start_record is not None
+            if is_twin and not opener.starts.is_refused(sender.tag, incarnation):
+                alarm = f"ALARM: another process is this node, in its life {incarnation.hex()}"
+                self._records.problems.report(OTHER_LIFE, alarm)
         if heartbeat.wrap:
             self._trust.directory.take_wrap(sender.tag, heartbeat.wrap)
         floors = _floors(heartbeat.routes)

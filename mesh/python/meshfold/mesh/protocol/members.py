@@ -25,7 +25,7 @@ __all__ = (
     "PutInvite",
     "RecordedMember",
     "RecordedMembers",
-    "RefusedCopy",
+    "RefusedCopies",
     "RetiredMember",
     "WhichMember",
     "WithdrawInvite",
@@ -81,16 +81,16 @@ class RetiredMember(RecordedMember, frozen=True):
 
 
 class ChooseCopy(ChangeRequest, frozen=True):
-    """Names the incarnation that goes on, of a member of which two copies were seen."""
+    """Names the incarnation that goes on, of a member of which several copies were seen."""
 
     node: str
     incarnation: str
 
 
-class RefusedCopy(Record, frozen=True):
-    """The incarnation that is refused from this policy epoch on."""
+class RefusedCopies(Record, frozen=True):
+    """The incarnations that are refused from this policy epoch on."""
 
-    refused: str
+    refused: list[str]
     policy_epoch: int
 
 
@@ -179,7 +179,7 @@ MEMBER_REMOVE: Final = Call(
 NODE_DECIDE: Final = Call(
     "node_decide",
     ChooseCopy,
-    SignedChange[RefusedCopy],
+    SignedChange[RefusedCopies],
     answered_by="leader",
     timeout_s=10.0,
     repeatable=False,

@@ -172,6 +172,8 @@ class Declared(Record, frozen=True):
     quota: Quota | None = None
     #: of the route's key, so that a writer that was away does not send under one that was replaced
     key_epochs: tuple[int, ...] = ()
+    #: the highest run in the labels of this writer
+    last_run: int = 0
 
 
 class FollowRoutes(Record, frozen=True):

@@ -120,7 +120,7 @@ class DurableLog:
         earlier_keys = EarlierKeys(me, trust, sealing.keyring, voters)
         self.current_keys = CurrentKeys(me, sealing, earlier_keys)
         self.jetstream = JetStream(me, connection)
-        self.proofs = Proofs(me.clock, trust.directory, trust.book, voters)
+        self.proofs = Proofs(me.clock, trust.directory, trust.book, trust.starts, voters)
         self.opener = StoredOpener(
             me,
             trust,
@@ -210,6 +210,10 @@ class DurableLog:
             self.require_ownership(route)
             await asyncio.sleep(RETRY_S)
         return stamp
+
+    def require_only_copy(self) -> None:
+        """:raises FrameRejected: while this node runs twice, and if an operator has refused this copy"""
+        self._trust.starts.check_copy(self._me.identity.tag, self._me.graph.incarnation)
 
     def require_ownership(self, route: Route[Any]) -> None:
         """:raises GrantDenied: if this node does not own the route any more"""

@@ -100,7 +100,7 @@ class StoredOpener:
         payloads = action is not Action.META_READ
         if not is_for_reader(header, payloads=payloads):
             return None
-        sender = await self._proofs.writer(route.addr, header.sender_tag, frame.entry)
+        sender = await self._proofs.writer(route.addr, header.sender_tag, header.incarnation, frame.entry)
         try:
             opened = self._sealing.opener.open_stored(
                 route.addr, frame.data, sender, route.secrecy, payloads=payloads

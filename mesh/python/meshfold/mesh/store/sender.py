@@ -1,7 +1,7 @@
 """`OutboxSender`: brings the rows of an outbox to the broker, and keeps them there.
 
 One entry is under way at a time, so a lost one is never overtaken. Rows that wait meanwhile share the next entry. Nothing is sent
-outside the grace period, or under a key that this node knows to be replaced.
+outside the grace period, under a key that this node knows to be replaced, or while it knows that it has a clone.
 """
 
 from __future__ import annotations
@@ -163,6 +163,7 @@ class OutboxSender:
     async def _send(self) -> None:
         outbox = self._outbox
         assert outbox.declared is not None
+        self._log.require_only_copy()
         self._require_current_key()
         sent = outbox.sent
         last = outbox.sendable
@@ -205,6 +206,7 @@ class OutboxSender:
     async def _refill(self, declared: Declared) -> None:
         """Store the confirmed rows that the stream does not have. They then need an attestation again."""
         outbox = self._outbox
+        self._log.require_only_copy()
         self._require_current_key()
         after = 0
         await outbox.until(lambda: outbox.written >= outbox.confirmed)

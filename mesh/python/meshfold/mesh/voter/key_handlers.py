@@ -41,7 +41,7 @@ from meshfold.mesh.protocol.keys import (
     Shredding,
     ShredKey,
 )
-from meshfold.mesh.protocol.members import NODE_DECIDE, ChooseCopy, RefusedCopy
+from meshfold.mesh.protocol.members import NODE_DECIDE, ChooseCopy, RefusedCopies
 from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.protocol.records import Tally
 from meshfold.mesh.rpc.clock_check import ClockCheck
@@ -249,8 +249,8 @@ class KeyHandlers:
         actions = (Action.META_READ, Action.PAYLOAD_OPEN, Action.OWN, Action.DEBUG_READ)
         return any(self._trust.book.probe(tag, action, address).allowed for action in actions)
 
-    async def decide(self, sender: Identity, request: ChooseCopy) -> SignedChange[RefusedCopy]:
-        """Answer `node_decide`: accept one incarnation of a node of which two copies were seen."""
+    async def decide(self, sender: Identity, request: ChooseCopy) -> SignedChange[RefusedCopies]:
+        """Answer `node_decide`: accept one incarnation of a node of which several copies were seen."""
         self._require_admin(sender, "decide between two copies of a node")
         name = request.node
         identity = self._control.members.by_name(name)
@@ -261,12 +261,14 @@ class KeyHandlers:
                 "an incarnation has 16 hex digits", fix="`meshfold status` shows them", item="incarnation"
             )
         incarnation = bytes.fromhex(request.incarnation)
-        refused = self._opener.starts.rival(identity.tag, incarnation)
-        if refused is None:
+        refused = self._opener.starts.rivals(identity.tag, incarnation)
+        if not refused:
             raise WiringError(
-                f"{incarnation.hex()} is not one of two copies of {name}",
-                fix="`meshfold status` names both where there are two",
+                f"{incarnation.hex()} is not one of several copies of {name}",
+                fix="`meshfold status` names them where there are several",
                 item="incarnation",
             )
         record = await self._store.decide_clone(identity.tag, refused)
-        return SignedChange(RefusedCopy(refused.hex(), record.policy_epoch), record.encode())
+        return SignedChange(
+            RefusedCopies([copy.hex() for copy in refused], record.policy_epoch), record.encode()
+        )

@@ -521,14 +521,14 @@ class PolicyStore:
         await self.publish()
         return record
 
-    async def decide_clone(self, tag: bytes, incarnation: bytes) -> PolicyRecord:
-        """Refuse an incarnation of a node, and those that follow it. The other of two copies goes on."""
+    async def decide_clone(self, tag: bytes, incarnations: list[bytes]) -> PolicyRecord:
+        """Refuse incarnations of a node, and those that follow them. The remaining copy goes on."""
 
         def decided(record: PolicyRecord) -> PolicyRecord:
             return replace(
                 record,
                 policy_epoch=record.policy_epoch + 1,
-                decided=tuple(sorted({*record.decided, (tag, incarnation)})),
+                decided=tuple(sorted({*record.decided, *((tag, copy) for copy in incarnations)})),
             )
 
         record = await self.change(decided)

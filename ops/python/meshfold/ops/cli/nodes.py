@@ -16,7 +16,7 @@ from meshfold.mesh.protocol.members import (
     ChooseCopy,
     RecordedMember,
     RecordedMembers,
-    RefusedCopy,
+    RefusedCopies,
     RetiredMember,
     WhichMember,
 )
@@ -107,20 +107,21 @@ def rm(call: Invocation, node: Which) -> None:
 @on_mesh
 def decide(
     call: Invocation,
-    node: Annotated[str, typer.Argument(help="name of the member of which two copies were seen")],
+    node: Annotated[str, typer.Argument(help="name of the member of which several copies were seen")],
     incarnation: Annotated[
         str, typer.Argument(help="the life that goes on: 16 hex digits, of `meshfold status --json`")
     ],
 ) -> None:
-    """Say which of two copies of a node goes on; the other is refused for good.
+    """Say which copy of a node goes on; the others are refused for good.
 
     Example: meshfold node decide edge-1 278cfb45d059129b
     """
 
-    def done(answer: RefusedCopy, policy: PolicyRecord) -> bool:
-        return answer.refused != incarnation and answer.refused in {life.hex() for _, life in policy.decided}
+    def done(answer: RefusedCopies, policy: PolicyRecord) -> bool:
+        decided = {life.hex() for _, life in policy.decided} - {incarnation}
+        return bool(answer.refused) and decided.issuperset(answer.refused)
 
     call.emit(
         call.run(lambda asking: asking.admin.change_policy(NODE_DECIDE, ChooseCopy(node, incarnation), done)),
-        lambda answer: [f"decided; {answer.refused} is refused; policy epoch {answer.policy_epoch}"],
+        lambda answer: [f"decided; refused: {', '.join(answer.refused)}; policy epoch {answer.policy_epoch}"],
     )

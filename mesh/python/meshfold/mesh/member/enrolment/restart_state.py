@@ -20,7 +20,7 @@ from typing import Final
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.base.files import FileWriter, write_private
 from meshfold.mesh.base.folders import FolderLock
-from meshfold.security import Identity, NodeKeys, StartRecord, WrapRecord
+from meshfold.security import Identity, NodeKeys, PolicyRecord, StartRecord, WrapRecord
 
 __all__ = ("RestartState",)
 
@@ -64,7 +64,10 @@ class RestartState:
         windows = None
         if raw is not None:
             last = self._last_start(raw, keys, cluster)
-            predecessor = last.incarnation
+            # Every later run of a refused copy follows the refused one, which is all that the policy names.
+            predecessor = (
+                last.predecessor if self._is_refused(last.tag, last.predecessor) else last.incarnation
+            )
             windows = self._read("windows") or b""
             at_hlc = max(at_hlc, last.hlc + 1)
         record = StartRecord.issue(keys, cluster, incarnation, predecessor, at_hlc)
@@ -72,6 +75,12 @@ class RestartState:
         # This also syncs the folder, and with it the removal of the windows.
         self._write("start", record.raw)
         return record, windows
+
+    def _is_refused(self, tag: bytes, incarnation: bytes) -> bool:
+        try:
+            return (tag, incarnation) in PolicyRecord.parse(self.policy() or b"").decided
+        except FrameRejected:
+            return False
 
     def _last_start(self, raw: bytes, keys: NodeKeys, cluster: bytes) -> StartRecord:
         path = self.folder / "start"

@@ -193,6 +193,7 @@ class StoreHandlers:
                 schema_id=identity_of(query.schema),
                 retention=record.retention,
                 quota=ledger.quota(sender.name),
+                last_run=ledger.last_run(text, sender.tag),
                 key_epochs=self._trust.policy.record.epochs.vector(address.tokens, self._me.clock.now_ms()),
             )
 

@@ -66,6 +66,7 @@ class Ledger:
         term: int,
     ) -> None:
         self._clock = me.clock
+        self._starts = trust.starts
         self._catalog = catalog
         self._stream = stream
         self.head = head
@@ -120,6 +121,11 @@ class Ledger:
             self.head.stream, self.head.generation, ticket_for(self.routes[address].secret, writer)
         )
 
+    def last_run(self, address: str, writer: bytes) -> int:
+        """The highest run in the labels that a writer has used on a route."""
+        labels = self.usage(address).labels
+        return max((run for sender, (run, _) in labels.items() if sender.endswith(writer)), default=0)
+
     async def count(self, message: StreamMessage) -> None:
         """Count the next message of the stream, of which only the headers are here. Raises as `StoreStream`, and has not counted it then."""
         self._times.reach(message.seq - 1)
@@ -142,7 +148,8 @@ class Ledger:
         if address not in self._addresses:
             self._addresses[address] = Address.parse(address)
         key = (self._addresses[address], label.writer)
-        owned = self._owners.owned(*key, self._times.stored_ms(message.time_ns))
+        is_refused_copy = self._starts.is_refused(label.writer, label.incarnation)
+        owned = not is_refused_copy and self._owners.owned(*key, self._times.stored_ms(message.time_ns))
         if owned and self._has_room(address, message, label):
             return self._accept(key, kind, message, label)
         was_accepted = (
@@ -156,7 +163,7 @@ class Ledger:
         if was_accepted:
             # It gets no new attestation, because only the broker says that it is the same message.
             return self._add(address, kind, message, label)
-        if owned or kind != "s":
+        if owned or is_refused_copy or kind != "s":
             return False
         self._held.hold(key, message, label, self._place())
         return True
