@@ -57,7 +57,7 @@ def to_seconds(duration: Duration, name: str) -> float:
     """
     if type(duration) is float:
         return duration
-    if isinstance(duration, Real) and type(duration) is not bool:
+    if not isinstance(duration, bool) and isinstance(duration, Real):
         return float(duration)
     if (ns := _exact_ns(duration)) is None:
         raise _refusal(duration, name, 'use a text such as "5s", a timedelta, or a number of seconds')
