@@ -44,9 +44,7 @@ def _create_mesh(pod: VoterPod) -> None:
     if plan.generate_passphrase and plan.root_entry not in api.read_secret(plan.root_secret):
         api.update_secret(plan.root_secret, {plan.root_entry: secrets.token_urlsafe(32).encode()})
     lock = RootLock(passphrase=pod.passphrase())
-    init_mesh(
-        pod.folder, lock, mesh=plan.mesh, voters=["voter-0"], url=plan.url, if_missing=True, is_open=True
-    )
+    init_mesh(pod.folder, lock, mesh=plan.mesh, voters=["voter-0"], url=plan.url, if_missing=True)
     log.info("created the mesh %s", plan.mesh)
 
 
