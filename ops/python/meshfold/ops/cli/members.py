@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from meshfold.mesh import Node
     from meshfold.mesh.member.context import Context
     from meshfold.mesh.member.enrolment import RootLock
+    from meshfold.mesh.member.enrolment.init_mesh import NewMesh
     from meshfold.mesh.member.enrolment.invites import Invites
 
 __all__ = ("app", "node_app")
@@ -111,7 +112,7 @@ def init(
 
     Example: meshfold init --dir ./mesh --key-file ./root.key --nats nats://broker:4222
     """
-    from meshfold.mesh.member.enrolment.init_mesh import SERVER_CONF, init_mesh
+    from meshfold.mesh.member.enrolment.init_mesh import init_mesh
     from meshfold.mesh.member.grace import check_grace
     from meshfold.ops.deploy.systemd import write_cluster_config
 
@@ -127,11 +128,19 @@ def init(
         is_open=is_open,
         grace_ms=None if grace is None else check_grace(parse_duration(grace, "--grace")),
     )
-    folder = made.context.state_dir
     with as_config_error("write the configuration of the servers"):
         cluster_config = write_cluster_config(made)
+    _show_new_mesh(made, cluster_config, server_config, is_open=is_open, as_json=as_json)
+
+
+def _show_new_mesh(
+    made: NewMesh, cluster_config: Path | None, server_config: Path | None, *, is_open: bool, as_json: bool
+) -> None:
+    from meshfold.mesh.member.enrolment.init_mesh import SERVER_CONF
+
+    folder = made.context.state_dir
     document = {
-        "mesh": mesh,
+        "mesh": made.context.mesh,
         "node": made.voters[0].name,
         "id": made.voters[0].tag.hex(),
         "voters": [{"name": made_voter.name, "id": made_voter.tag.hex()} for made_voter in made.voters],
@@ -144,7 +153,7 @@ def init(
         document,
         as_json=as_json,
         lines=lambda shown: [
-            f"mesh {mesh} in {folder}; authority {made.fingerprint[:16]}",
+            f"mesh {made.context.mesh} in {folder}; authority {made.fingerprint[:16]}",
             f"start a server:  nats-server -c {shown['server_config']}"
             if cluster_config is None
             else f"on each server's host: meshfold service install --nats-config {cluster_config}",
