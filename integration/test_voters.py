@@ -131,9 +131,7 @@ def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Pa
         runs = machines[name].logs().count(" runs in mesh ")
         machine.environ["NATS_URL"] = server.url
         if invited_at is not None:
-            machine.environ["MESHFOLD_JOIN_TOKEN"] = invited_at.ask("invite", name, "--owner", "kiln")[
-                "token"
-            ]
+            machine.environ["MESHFOLD_JOIN_TOKEN"] = invited_at.ask("invite", name)["token"]
         running[name] = machine.start_meshfold("node", "run", "--dir", "node")
         wait_for(lambda: machine.logs().count(" runs in mesh ") > runs, machine.logs)
 

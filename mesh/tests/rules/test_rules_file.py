@@ -7,7 +7,7 @@ from meshfold.consensus import election_address
 from meshfold.core import Action, Address
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.work_names import TaskName
-from meshfold.mesh.rules import Rules, parse_rules
+from meshfold.mesh.rules import MeshRules, parse_rules
 from meshfold.mesh.rules.verbs import advice
 from meshfold.security import Authority, Issuer
 from meshfold.security.capability import matches
@@ -39,7 +39,7 @@ SETPOINT = "write.logical.gw-1.kiln.setpoint.request"
 JOURNAL = TaskName("alarm", "main").journal.address
 
 
-def allows(rules: Rules, node: str, action: Action, route: str, now_ms: int = 0) -> bool:
+def allows(rules: MeshRules, node: str, action: Action, route: str, now_ms: int = 0) -> bool:
     return any(
         capability.actions & action and matches(capability.pattern, Address.parse(route))
         for granted in rules.grants_of(node, now_ms)
@@ -47,7 +47,7 @@ def allows(rules: Rules, node: str, action: Action, route: str, now_ms: int = 0)
     )
 
 
-def one_role(*lines: str) -> Rules:
+def one_role(*lines: str) -> MeshRules:
     return parse_rules("\n".join(("[roles.r]", *lines, "[nodes]", 'r = ["*"]')))
 
 

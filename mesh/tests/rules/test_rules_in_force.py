@@ -80,7 +80,7 @@ async def test_a_star_reads_routes_that_appear_later_and_gives_no_key_of_their_n
         await controller.read(recipe).ready()
     # A controller that lies names the route all the same.
     parts = parts_of(controller)
-    parts.policy_sync.wildcard_routes._named[recipe.address] = None
+    parts.trust.wildcard_routes._named[recipe.address] = None
     parts.presence.credentials.refresh_soon()
     await mesh.advance(1)
     for key_class in "mdx":

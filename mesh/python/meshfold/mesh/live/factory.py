@@ -158,7 +158,7 @@ class BridgeFactory:
         form: Literal["d", "m"] = "d" if trust.allows(Action.PAYLOAD_OPEN, route) else "m"
         self._bridges.check_room_to_read(route)
         # So the key is here before the first frame, also if no voter runs by then.
-        self._scope.call_soon_threadsafe(partial(self._policy_sync.wildcard_routes.want, form, route.addr))
+        self._scope.call_soon_threadsafe(partial(self._trust.wildcard_routes.want, form, route.addr))
         bridge = IncomingBridge(
             self._me,
             trust,

@@ -27,7 +27,6 @@ from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.voter_list_sync import VoterListSync
-from meshfold.mesh.member.wildcard_routes import WildcardRoutes
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.security import PolicyRecord
 from meshfold.security.policy_record import GRACE_MS_MIN
@@ -79,10 +78,8 @@ class PolicySync:
         self.refresh_needed = asyncio.Event()
         #: set when keys are missing or the policy is late; `KeyRelay` clears it
         self.keys_wanted = asyncio.Event()
-        self.wildcard_routes = WildcardRoutes(
-            me, partial(scope.call_soon_threadsafe, self.refresh_needed.set)
-        )
-        sealing.keyring.on_missing = self.wildcard_routes.want
+        trust.wildcard_routes.refresh = partial(scope.call_soon_threadsafe, self.refresh_needed.set)
+        sealing.keyring.on_missing = trust.wildcard_routes.want
         self._listeners: list[Callable[[PolicyRecord], None]] = []
         self._requested_ms = 0
         self._wall_offset_ms = me.clock.now_ms() - me.clock.mono_ms()

@@ -14,6 +14,7 @@ from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.route_claims import RouteClaims
 from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.wildcard_routes import WildcardRoutes
 from meshfold.mesh.rules.verbs import advice
 from meshfold.security import (
     Budgets,
@@ -57,6 +58,7 @@ class MeshTrust:
         self.known_voters.on_change(lambda: self.book.set_terms(directory.terms))
         #: the incarnations of the members, and their clones
         self.starts = StartBook()
+        self.wildcard_routes = WildcardRoutes(me)
         self.budgets = Budgets()
         self.claims = RouteClaims(self.book, me.clock.mono_ns)
         self.policy = PolicyKeeper(

@@ -18,14 +18,12 @@ __all__ = ("WildcardRoutes",)
 
 
 class WildcardRoutes:
-    """The routes of one node. Beyond `NAMED_ROUTES_MAX` it forgets the oldest, and names it again when it misses its key.
+    """The routes of one node. Beyond `NAMED_ROUTES_MAX` it forgets the oldest, and names it again when it misses its key."""
 
-    :param refresh: has the voters asked for keys
-    """
-
-    def __init__(self, me: ThisNode, refresh: Callable[[], object]) -> None:
+    def __init__(self, me: ThisNode) -> None:
         self._me = me
-        self._refresh = refresh
+        #: has the voters asked for keys
+        self.refresh: Callable[[], object] = lambda: None
         self._named: dict[str, None] = {}
 
     @property
@@ -47,5 +45,5 @@ class WildcardRoutes:
             if len(self._named) >= NAMED_ROUTES_MAX:
                 del self._named[next(iter(self._named))]
             self._named[address.text] = None
-            self._refresh()
+            self.refresh()
         return True

@@ -115,7 +115,6 @@ class InviteRow(Record, frozen=True):
     expires_ms: int
     state: Literal["open", "used", "expired"]
     uses: int
-    owners: list[str]
     used: int
 
 

@@ -10,7 +10,7 @@ from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
 from meshfold.core.model.registry import Action
-from meshfold.mesh.rules.roles import Right, Role, Rules
+from meshfold.mesh.rules.roles import MeshRules, Right, Role
 from meshfold.mesh.rules.verbs import ADMIN, SELF, Verb, spell
 from meshfold.security.capability import Capability, pattern_covers, pattern_overlap
 
@@ -57,7 +57,7 @@ def may_be_one_node(name: str, other: str) -> bool:
     return starts[1].startswith(starts[0]) and ends[1].startswith(ends[0])
 
 
-def check_can(rules: Rules, role: Role, right: Right) -> Iterator[Finding]:
+def check_can(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
     """Find the nodes of a role that do not have all of a right."""
     for name in role.nodes or ("*",):
         node = name.replace("*", _ANY)[:48]
@@ -73,7 +73,7 @@ def check_can(rules: Rules, role: Role, right: Right) -> Iterator[Finding]:
             yield Finding(f"no role of {name} has it")
 
 
-def check_cannot(rules: Rules, role: Role, right: Right) -> Iterator[Finding]:
+def check_cannot(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
     """Find the rights by which a node of a role has some of a right.
 
     `line-7/>` and `*/kiln/reading` have `line-7/kiln/reading` in common, although neither is a part of the other. That fails only if

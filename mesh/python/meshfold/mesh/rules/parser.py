@@ -18,7 +18,7 @@ from meshfold.mesh.base.sizes import parse_size
 from meshfold.mesh.rules.checks import CHECKED_VERBS, check_can, check_cannot, may_be_one_node
 from meshfold.mesh.rules.lines import Place, line_of
 from meshfold.mesh.rules.reserved_names import refuse_reserved_name
-from meshfold.mesh.rules.roles import Right, Role, Rules
+from meshfold.mesh.rules.roles import MeshRules, Right, Role
 from meshfold.mesh.rules.verbs import VERBS
 
 __all__ = ("RULES_BYTES_MAX", "parse_rules")
@@ -39,7 +39,7 @@ _KINDS: Final[dict[type, str]] = {
 }
 
 
-def parse_rules(text: str, source: str = "rules.toml") -> Rules:
+def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
     """Return the rules of a text.
 
     :param source: the name of the file, for errors
@@ -92,12 +92,12 @@ class _Parser:
         items = cast("list[object]", self._typed(place, value, list))
         return [((*place, index), item) for index, item in enumerate(items)]
 
-    def rules(self, document: dict[str, Any]) -> Rules:
+    def rules(self, document: dict[str, Any]) -> MeshRules:
         self._table((), document, ("roles", "nodes", "checks"))
         tables = self._table(("roles",), document.get("roles", {}))
         nodes = self._table(("nodes",), document.get("nodes", {}), tables)
         roles = (self._role(name, table, nodes.get(name, [])) for name, table in tables.items())
-        rules = Rules(self._text, tuple(roles))
+        rules = MeshRules(self._text, tuple(roles))
         self._check_sizes(rules)
         notes = [f"no node has the role {role.name}" for role in rules.roles if not role.nodes]
         for place, check in self._items(("checks",), document.get("checks", [])):
@@ -168,7 +168,7 @@ class _Parser:
         with self._at(place):
             return int(parse_duration(text, str(place[-1]), most_s=DORMANT_S_MAX) * 1000)
 
-    def _check_sizes(self, rules: Rules) -> None:
+    def _check_sizes(self, rules: MeshRules) -> None:
         """Refuse roles that one node could have together, and whose subjects would not fit into its login."""
         sizes = {role.name: _login_bytes(role) for role in rules.roles}
         if sum(sizes.values()) <= LOGIN_BYTES_MAX:
@@ -193,7 +193,7 @@ class _Parser:
                         "name several routes at once, with * or >",
                     )
 
-    def _check(self, rules: Rules, place: Place, value: object) -> list[str]:
+    def _check(self, rules: MeshRules, place: Place, value: object) -> list[str]:
         """Run one check, and return its notes."""
         table = self._table(place, value, ("role", "can", "cannot"))
         if "role" not in table or len(table) == 1:

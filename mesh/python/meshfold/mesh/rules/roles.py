@@ -1,4 +1,4 @@
-"""`Rules`: the roles of a mesh, the nodes that have them, and the grants that follow."""
+"""`MeshRules`: the roles of a mesh, the nodes that have them, and the grants that follow."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from meshfold.security.capability import Capability, covers
 from meshfold.security.caveat import Caveat, CaveatKind
 from meshfold.security.grant import CAPS_MAX
 
-__all__ = ("NO_RULES", "GrantedRights", "Right", "Role", "Rules", "date_text")
+__all__ = ("NO_RULES", "GrantedRights", "MeshRules", "Right", "Role", "date_text")
 
 #: Bytes of the patterns in one grant. The rest of its 4096 is for the links of the chain.
 PATTERN_BYTES_MAX: Final = 2048
@@ -93,7 +93,7 @@ class Role:
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class MeshRules:
     """A valid file of rules. Make it with `parse_rules`."""
 
     text: str = ""
@@ -134,7 +134,7 @@ class Rules:
 
 
 #: The rules of a mesh to which none were applied.
-NO_RULES: Final = Rules()
+NO_RULES: Final = MeshRules()
 
 
 def date_text(at_ms: int) -> str:

@@ -53,6 +53,7 @@ EPOCHS_SKIPPED: Final = 256
 MAY_BE_LOST: Final = (
     "revocations, unless --policy has them: compare `meshfold grant ls` and `meshfold node ls` with what you know, and revoke again",
     "grants and members: nodes that run show theirs again; others may have to join again",
+    "later revisions of the rules: compare with `meshfold plan`, and apply them again",
     "values that applications wrote to the control log",
     "keys of later epochs, and with them recordings of that time",
     "uses of join tokens, so all tokens are withdrawn",

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.directory import Directory
-from meshfold.mesh.rules import GrantedRights, Rules
+from meshfold.mesh.rules import GrantedRights, MeshRules
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.credential_renewal import GRANTS, is_revoked, logged_grant
 from meshfold.mesh.voter.former_issuers import copies_of
@@ -24,14 +24,14 @@ from meshfold.mesh.voter.renewal_terms import RENEWABLE, logged_terms
 from meshfold.security import Grant, Identity
 from meshfold.security.identity import SKEW_MS
 
-__all__ = ("Difference", "RuleGrants", "rotated_paths")
+__all__ = ("GrantDifference", "RuleGrants", "rotated_paths")
 
 #: Seconds that running members have to show their new grants, and between two looks.
 HANDOVER_S: Final = 3.0
 LOOK_S: Final = 0.05
 
 
-class Difference(NamedTuple):
+class GrantDifference(NamedTuple):
     """How the grants of one member differ from some rules."""
 
     member: Identity
@@ -44,7 +44,7 @@ class Difference(NamedTuple):
     kept: list[Grant]
 
 
-def rotated_paths(differences: Iterable[Difference]) -> list[Path]:
+def rotated_paths(differences: Iterable[GrantDifference]) -> list[Path]:
     """The nodes of the key tree whose keys members have, and would no longer be entitled to."""
     return topmost(
         path
@@ -69,7 +69,7 @@ class RuleGrants:
         #: for which term, revision and late grants nothing differed
         self._followed = (0, 0, 0)
 
-    async def differences(self, rules: Rules) -> list[Difference]:
+    async def differences(self, rules: MeshRules) -> list[GrantDifference]:
         """Compare the grants of each member that is not retired with some rules."""
         members = await self._control.members.all()
         revoked = self._control.policy_store.record.revoked
@@ -84,11 +84,11 @@ class RuleGrants:
         ]
 
     def _compare(
-        self, rules: Rules, member: Identity, held: Sequence[Grant], revoked: frozenset[bytes]
-    ) -> Difference:
+        self, rules: MeshRules, member: Identity, held: Sequence[Grant], revoked: frozenset[bytes]
+    ) -> GrantDifference:
         now_ms = self._clock.now_ms()
         wanted = rules.grants_of(member.name, now_ms)
-        difference = Difference(member, list(wanted), [], [], [])
+        difference = GrantDifference(member, list(wanted), [], [], [])
         for grant in held:
             terms = logged_terms(self._log, grant)
             is_valid = now_ms <= grant.not_after_ms + SKEW_MS and not is_revoked(grant, revoked)
@@ -121,7 +121,7 @@ class RuleGrants:
         rules = self._control.rules
         return self._log.status().term, rules.revision.revision, rules.late_grants
 
-    async def _issue(self, differences: Sequence[Difference]) -> None:
+    async def _issue(self, differences: Sequence[GrantDifference]) -> None:
         grace_ms = self._control.policy_store.record.grace_ms
         changed = [difference for difference in differences if difference.missing]
         awaited: list[Grant] = []

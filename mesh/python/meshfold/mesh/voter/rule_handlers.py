@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -17,7 +18,9 @@ from msgspec import structs
 from meshfold.core.errors import VersionConflict
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.authorization import require_admin
+from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.grants import GrantRow
 from meshfold.mesh.protocol.rules import (
     RULES_APPLY,
     RULES_EXPORT,
@@ -28,7 +31,7 @@ from meshfold.mesh.protocol.rules import (
     RulesText,
 )
 from meshfold.mesh.rpc.responder import Handlers
-from meshfold.mesh.rules import Rules, parse_rules
+from meshfold.mesh.rules import MeshRules, parse_rules
 from meshfold.mesh.rules.roles import date_text
 from meshfold.mesh.rules.verbs import spell
 from meshfold.mesh.voter.control import Control
@@ -119,7 +122,7 @@ class RuleHandlers:
                 plans.append((name, outcome))
             await self._log.put(PLANS_KEY, msgspec.json.encode(dict(plans[-PLANS_MAX:])))
 
-    async def _plan(self, sender: Identity, rules: Rules) -> RulesPlan:
+    async def _plan(self, sender: Identity, rules: MeshRules) -> RulesPlan:
         differences = await self._rule_grants.differences(rules)
         now_ms = self._clock.now_ms()
         listed = (await self._grants.listing(sender, NOTHING)).grants
@@ -138,6 +141,9 @@ class RuleHandlers:
             notes.append(
                 "this mesh is open: whatever the rules say, every node may read everything and lead every election"
             )
+        notes += [
+            f"{name} administers the mesh by its invitation" for name in _invited_administrators(listed)
+        ]
         if len(temporary) > TEMPORARY_MAX:
             notes.append(f"{len(temporary) - TEMPORARY_MAX} more temporary grants are not listed")
         members = [difference.member.name for difference in differences]
@@ -154,7 +160,7 @@ class RuleHandlers:
         )
 
 
-def _changes(old: Rules, new: Rules, members: Sequence[str], now_ms: int) -> list[RightsChange]:
+def _changes(old: MeshRules, new: MeshRules, members: Sequence[str], now_ms: int) -> list[RightsChange]:
     """Who gains and loses what. Nodes for which that is the same are named together."""
     known = set(members)
     future = dict.fromkeys(
@@ -170,6 +176,16 @@ def _changes(old: Rules, new: Rules, members: Sequence[str], now_ms: int) -> lis
             change = changes.setdefault((*gains, None, *loses), RightsChange([], [], gains, loses))
             (change.future if name in future else change.members).append(name)
     return list(changes.values())
+
+
+def _invited_administrators(grants: Iterable[GrantRow]) -> list[str]:
+    """The nodes that were invited with `--operator`. The commands at a voter are left out."""
+    names = {
+        grant.subject
+        for grant in grants
+        if grant.source == "invitation" and not grant.revoked and "KEY_ADMIN" in grant.capabilities[0].actions
+    }
+    return sorted(name for name in names if not re.fullmatch(f"{OPERATOR}(-[0-9a-f]{{12}})?", name))
 
 
 def _digest(data: bytes) -> str:

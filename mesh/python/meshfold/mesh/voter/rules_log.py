@@ -10,7 +10,7 @@ from meshfold.consensus import RaftLog
 from meshfold.core.errors import VersionConflict
 from meshfold.mesh.protocol.rules import Revision
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
-from meshfold.mesh.rules import NO_RULES, GrantedRights, Rules, parse_rules
+from meshfold.mesh.rules import NO_RULES, GrantedRights, MeshRules, parse_rules
 from meshfold.mesh.voter.renewal_terms import RenewalTerms
 from meshfold.security import Grant
 
@@ -56,7 +56,7 @@ class RulesLog:
         return self._revision
 
     @property
-    def current(self) -> Rules:
+    def current(self) -> MeshRules:
         """Its rules."""
         self._read()
         return self._rules

@@ -72,11 +72,13 @@ def ls(call: Invocation) -> None:
 
 def grant_line(grant: GrantRow) -> str:
     """Describe a grant in one line."""
+    from meshfold.mesh.rules.verbs import spell
+
     first, *others = grant.capabilities
     more = f" and {len(others)} more" if others else ""
     end = "renewed" if grant.ends_ms is None else _until(grant.ends_ms)
     state = " REVOKED" if grant.revoked else f", {grant.source}, {end}"
-    return f"{grant.id[:16]} {grant.subject:<12} {first.actions} on {first.pattern}{more}{state}"
+    return f"{grant.id[:16]} {grant.subject:<12} {first.actions} on {spell(first.pattern)}{more}{state}"
 
 
 def _until(end_ms: int) -> str:

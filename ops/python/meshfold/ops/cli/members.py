@@ -72,6 +72,17 @@ KeyFile = Annotated[
     Path | None,
     typer.Option("--key-file", help="32-byte key file instead of a passphrase; made if it is not there"),
 ]
+Grace = Annotated[
+    str | None,
+    typer.Option(
+        "--grace",
+        help="how long routes work without a voter, and a revoked reader may read from a producer that hears none; default: 1h",
+    ),
+]
+IsOpen = Annotated[
+    bool,
+    typer.Option("--open", help="for development: every node may read everything and lead every election"),
+]
 
 
 @app.command()
@@ -91,19 +102,8 @@ def init(
         Path | None, typer.Option("--server-config", help="where the server's configuration goes instead")
     ] = None,
     if_missing: Annotated[bool, typer.Option("--if-missing", help="take the mesh that is there")] = False,
-    grace: Annotated[
-        str | None,
-        typer.Option(
-            "--grace",
-            help="how long routes work without a voter, and a revoked reader may read from a producer that hears none; default: 1h",
-        ),
-    ] = None,
-    is_open: Annotated[
-        bool,
-        typer.Option(
-            "--open", help="for development: every node may read everything and lead every election"
-        ),
-    ] = False,
+    grace: Grace = None,
+    is_open: IsOpen = False,
     as_json: AsJson = False,
 ) -> None:
     """Make a mesh: its sealed root, its issuer, its voters, and the configuration of a nats-server for it.
@@ -257,9 +257,6 @@ def invite(
     uses: Annotated[
         int, typer.Option("--uses", help="let in so many nodes, named NAME and a suffix of their own")
     ] = 1,
-    owner: Annotated[
-        list[str] | None, typer.Option("--owner", help="the node may also own the routes of this owner")
-    ] = None,
     nats: Annotated[
         str | None,
         typer.Option("--nats", envvar="MESHFOLD_INVITE_NATS", help="the server's URL for the new node"),
@@ -303,7 +300,6 @@ def invite(
         expires_ms=now_ms + int(parse_duration(for_, "--for") * 1000),
         site=chosen.site,
         uses=uses,
-        owners=tuple(_check_invited(owned, 1, operator=False) for owned in owner or ()),
     )
     _ask_several(chosen, lambda node: node.query(INVITE_PUT, invites.offer(token.id)))
     document = {

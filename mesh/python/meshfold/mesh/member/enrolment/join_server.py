@@ -28,7 +28,6 @@ from meshfold.mesh.member.enrolment.local_enrolment import (
     IDENTITY_MS,
     capabilities_for,
     narrow_login,
-    ownership_of,
     sign_login,
 )
 from meshfold.mesh.member.enrolment.member_folder import MemberFile
@@ -234,11 +233,12 @@ class JoinServer:
             not_before_ms=now_ms,
             not_after_ms=now_ms + IDENTITY_MS,
         )
-        grants = [
-            issuer.issue_grant(identity.node_pub, capabilities, not_after_ms=now_ms + GRANT_MS)
-            for capabilities in (self._capabilities(invite, name), *map(ownership_of, invite.owners))
+        capabilities = self._capabilities(invite, name)
+        grants = (
+            [issuer.issue_grant(identity.node_pub, capabilities, not_after_ms=now_ms + GRANT_MS)]
             if capabilities
-        ]
+            else []
+        )
         voters, _ = self._registry.voters()
         login = sign_login(self._authority, identity, grants, self._subjects, voters, now_ms)
         narrow = narrow_login(self._authority, identity, self._subjects, voters)
