@@ -162,6 +162,7 @@ def test_a_check_notes_what_only_a_route_of_no_node_would_allow() -> None:
         (Action.PAYLOAD_OPEN, "write.shadow.gw-1.kiln.setpoint.reported"),
         (Action.PAYLOAD_OPEN, "read.raw.gw-1.kiln.volts.meta"),
         (Action.OWN, "read.logical.line-7.alarms.hot.event"),
+        (Action.OWN, "state.internal.line-7.control.log.state"),
         (Action.OWN, SETPOINT),
         (Action.WRITE_REQUEST, SETPOINT),
         (Action.OWN, JOURNAL),

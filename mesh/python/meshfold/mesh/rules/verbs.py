@@ -44,6 +44,8 @@ REQUESTS: Final = "write.logical"
 SHADOWS: Final = "write.shadow"
 _WORK: Final = "state.internal.work"
 _ELECTIONS: Final = "state.internal.elections"
+#: Ends the address that stands for the keys of an owner in the control log. They go with all its routes.
+_APP_KEYS: Final = ".control.log.state"
 #: An owner has the keys of its routes, so it may read them, too.
 _OWNING: Final = Action.OWN | READING
 _ON_ROUTES: Final[dict[Verb, tuple[tuple[Action, str], ...]]] = {
@@ -69,7 +71,11 @@ def capabilities_of(verb: Verb, target: str) -> tuple[Capability, ...]:
         return (Capability(_OWNING if verb == "runs" else Action.WRITE_REQUEST, pattern),)
     if "." in target and "/" not in target:
         return (Capability(_ON_ROUTES[verb][0][0], _full_pattern(target)),)
-    return tuple(Capability(actions, route_pattern(target, start)) for actions, start in _ON_ROUTES[verb])
+    rights = [Capability(actions, route_pattern(target, start)) for actions, start in _ON_ROUTES[verb]]
+    owner, _, rest = target.partition("/")
+    if verb in ("publishes", "reads") and rest == ">" and owner not in (*RESERVED_NAMES, "*"):
+        rights.append(Capability(rights[0].actions, f"state.internal.{owner}{_APP_KEYS}"))
+    return tuple(rights)
 
 
 def route_pattern(route: str, start: str = EVENTS) -> str:
@@ -109,7 +115,7 @@ def _full_pattern(text: str) -> str:
     plane, layer, *rest = text.split(".")
     if plane not in PLANES or layer not in LAYERS:
         raise WiringError(f"{text!r} is not a route", fix=_ROUTE_FIX, item=text)
-    if f"{plane}.{layer}" in (EVENTS, REQUESTS, SHADOWS):
+    if spell(text) != text:
         raise WiringError(f"{text!r} has a shorter spelling", fix=f"write {spell(text)}", item=text)
     if (plane, layer) == ("state", "internal") and rest[0] in (*RESERVED_NAMES, "*", ">"):
         raise WiringError(
@@ -123,6 +129,8 @@ def spell(pattern: str) -> str:
     tokens = pattern.split(".")
     if ".".join(tokens[:2]) in (EVENTS, REQUESTS, SHADOWS):
         return "/".join(tokens[2:5])
+    if pattern.startswith("state.internal.") and pattern.endswith(_APP_KEYS):
+        return f"{tokens[2]}/>"
     return pattern
 
 
