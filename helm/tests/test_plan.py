@@ -41,7 +41,7 @@ def test_a_kind_does_not_claim_the_members_of_a_kind_with_a_longer_name() -> Non
 
 
 def test_a_token_is_due_after_half_of_its_time_or_uses() -> None:
-    token = InviteRow("1", "mesh", "", "web", [], 30 * DAY_MS, "open", uses=1000, owners=[], used=499)
+    token = InviteRow("1", "mesh", "", "web", [], 30 * DAY_MS, "open", uses=1000, used=499)
     assert not is_due(token, 14 * DAY_MS)
     assert is_due(token, 16 * DAY_MS)
     assert is_due(structs.replace(token, used=500), 0)
