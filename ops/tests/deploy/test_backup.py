@@ -10,7 +10,7 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock
 from meshfold.mesh.member.enrolment.backup_file import Backup, create_backup, open_backup
-from meshfold.mesh.voter.backup_schedule import BACKUP_CHECK_S, DAYS_KEPT
+from meshfold.mesh.voter.backup_schedule import BACKUP_CHECK_S, DAYS_KEPT, RETRIES
 from meshfold.ops.deploy.backup import restore_backup
 from meshfold.security.backup import DOMAIN, SealedBackup
 from meshfold.security.key_tree import wrap
@@ -83,7 +83,7 @@ async def test_a_voter_keeps_the_backups_of_a_week_and_reports_a_failure(
     await mesh.skip(2 * BACKUP_CHECK_S)
     assert any("hub: cannot write a backup" in problem for problem in (await mesh.status()).problems)
     in_the_way.unlink()
-    await mesh.skip(2 * BACKUP_CHECK_S)
+    await mesh.advance(RETRIES.max_s + 1)
     assert not (await mesh.status()).problems
     (first,) = backups_of(mesh)
 

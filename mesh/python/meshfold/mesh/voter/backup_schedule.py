@@ -20,7 +20,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from meshfold.core.concurrency.tasks import uninterrupted
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import Backoff, uninterrupted
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.enrolment.backup_file import create_backup
 from meshfold.mesh.member.this_node import ThisNode
@@ -31,6 +32,7 @@ __all__ = ("BACKUP_CHECK_S", "BackupSchedule")
 FOLDER: Final = "backups"
 #: Seconds between two checks, and so the shortest time between two backups.
 BACKUP_CHECK_S: Final = 300.0
+RETRIES: Final = Backoff(1.0, 15.0)
 DAY_MS: Final = 86_400_000
 DAYS_KEPT: Final = 7
 _TIME: Final = "%Y%m%dT%H%M%SZ"
@@ -52,7 +54,15 @@ class BackupSchedule:
         self._folder = me.context.state_dir / FOLDER
         self._names = re.compile(rf"{re.escape(me.name)}-(\d{{8}}T\d{{6}}Z)-(\w{{8}})-(\w{{8}})\.backup")
 
-    async def write_if_due(self) -> None:
+    def start(self, scope: Scope) -> None:
+        """Check every `BACKUP_CHECK_S` from now on. A failure is a problem of the node, and is tried again until it has passed."""
+
+        async def check() -> None:
+            await scope.retrying("backup", self._write_if_due, RETRIES, problem="cannot write a backup")
+
+        scope.every("backups", BACKUP_CHECK_S, check, at_once=False)
+
+    async def _write_if_due(self) -> None:
         """Write a backup if one is due, and delete those that are not kept. Raises as `create_backup`."""
         record = self._trust.policy.record
         raises = record.epochs.raises
@@ -85,11 +95,13 @@ class BackupSchedule:
 
     def _write(self, wanted: _Saved) -> None:
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        # What a crash or a full disk has left of an earlier attempt.
-        for path in self._folder.glob("*.new"):
-            if self._names.fullmatch(path.stem):
-                path.unlink(missing_ok=True)
-        write_private(wanted.path, create_backup(self._me.context.state_dir, wanted.created_ms))
+        try:
+            write_private(wanted.path, create_backup(self._me.context.state_dir, wanted.created_ms))
+        finally:
+            # What a crash or a full disk has left must not take the room of the control log.
+            for path in self._folder.glob("*.new"):
+                if self._names.fullmatch(path.stem):
+                    path.unlink(missing_ok=True)
 
     def _saved(self) -> list[_Saved]:
         saved: list[_Saved] = []

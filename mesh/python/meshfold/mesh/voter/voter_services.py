@@ -22,7 +22,7 @@ from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold.mesh.voter.admissions import Admissions
-from meshfold.mesh.voter.backup_schedule import BACKUP_CHECK_S, BackupSchedule
+from meshfold.mesh.voter.backup_schedule import BackupSchedule
 from meshfold.mesh.voter.contact_handlers import ContactHandlers
 from meshfold.mesh.voter.control import Control, LeaderHandlers
 from meshfold.mesh.voter.earlier_key_handlers import EarlierKeyHandlers
@@ -173,10 +173,7 @@ class VoterServices:
             quiet=TRANSIENT,
         )
         scope.every("consumers", EXPIRY_S, self.store.consumer_check.run_if_due, quiet=TRANSIENT)
-        backups = BackupSchedule(self._parts.me, self._parts.trust)
-        scope.every(
-            "backup", BACKUP_CHECK_S, backups.write_if_due, at_once=False, problem="cannot write a backup"
-        )
+        BackupSchedule(self._parts.me, self._parts.trust).start(scope)
         scope.every("join tokens", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
         await self.admissions.server.start(self._keyed_scope)
 
