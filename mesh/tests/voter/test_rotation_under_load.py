@@ -415,7 +415,8 @@ async def test_without_a_voter_nothing_new_opens_and_after_the_grace_nothing_is_
         keeper._heard_ms = parts_of(edge).me.clock.mono_ms() - GRACE_MS - 1000
         shared = await edge.share(VAULT).ready(WAIT_S)
         edge.graph.publish(FLOW, 2)
-        await asyncio.sleep(0.1)
+        for node in (edge, hub, edge, hub):
+            await node.transport.barrier()
         assert shared.state == "starting" and delivered(hub) == 1
         # The voter's next word, at most five seconds away, lets it go on: nothing was lost meanwhile.
         await until(lambda: delivered(hub) == 2)

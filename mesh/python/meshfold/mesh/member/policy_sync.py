@@ -90,8 +90,6 @@ class PolicySync:
         self.subscriptions: list[Subscribed] = []
         #: set, and cleared at once, when `is_online` may have become true
         self._may_be_online = asyncio.Event()
-        #: whether a voter has confirmed the policy in this run
-        self._was_confirmed = False
         connection.transport.on_event(lambda event: self._wake_waiting())
 
     def on_policy(self, listener: Callable[[PolicyRecord], None]) -> None:
@@ -225,7 +223,6 @@ class PolicySync:
         confirms = confirms and self._trust.known_voters.in_term(self._me.clock.now_ms())
         newer = policy.take(raw, self._me.clock.mono_ms(), fresh=fresh, confirms=confirms)
         self.saved_keys.confirmed()
-        self._was_confirmed |= confirms
         self._wake_waiting()
         if newer:
             self._apply(policy.record)
@@ -324,7 +321,7 @@ class PolicySync:
     @property
     def hears_voters(self) -> bool:
         """Whether the node is online, and an answer of the voters can be expected."""
-        return self._was_confirmed and self.is_online and self.may_send(POLICY_LATE_MS)
+        return self._trust.policy.was_confirmed and self.is_online and self.may_send(POLICY_LATE_MS)
 
     async def wait_until_online(self) -> None:
         """Return when `is_online` is true."""

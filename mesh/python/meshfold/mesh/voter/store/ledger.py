@@ -66,7 +66,6 @@ class Ledger:
         term: int,
     ) -> None:
         self._clock = me.clock
-        self._starts = trust.starts
         self._catalog = catalog
         self._stream = stream
         self.head = head
@@ -78,7 +77,7 @@ class Ledger:
         #: up to here, all foreign messages are removed as well
         self._settled = Place(head.counted, head.after_ms)
         self._times = StoreTimes(head.after_ms)
-        self._owners = Owners(me.clock, trust.directory, trust.book, catalog, revocations)
+        self._owners = Owners(me.clock, trust.directory, trust.book, trust.starts, catalog, revocations)
         self._attester = Attester(
             me, trust.directory, subjects, catalog, stream, head, self.routes, self.declared
         )
@@ -148,7 +147,7 @@ class Ledger:
         if address not in self._addresses:
             self._addresses[address] = Address.parse(address)
         key = (self._addresses[address], label.writer)
-        is_refused_copy = self._starts.is_refused(label.writer, label.incarnation)
+        is_refused_copy = self._owners.is_refused_copy(label)
         owned = not is_refused_copy and self._owners.owned(*key, self._times.stored_ms(message.time_ns))
         if owned and self._has_room(address, message, label):
             return self._accept(key, kind, message, label)
