@@ -45,6 +45,8 @@ class HeldRights:
         self._changing = asyncio.Lock()
         #: the grants that were noted, and may not be in the log yet
         self._coming: list[Grant] = []
+        #: for each node, the entry and the capabilities that last agreed. Comparing them again would take milliseconds
+        self._settled: dict[bytes, object] = {}
 
     def of(self, node_pub: bytes) -> list[HeldRight]:
         """Return the rights of a node. Some may have ended, so check its grants as well."""
@@ -78,8 +80,19 @@ class HeldRights:
         for saved in self._log.state.snapshot(GRANTS).values():
             grant = logged_grant(saved.value)
             grants.setdefault(grant.subject_pub, []).append(grant)
-        nodes = (bytes.fromhex(key.removeprefix(HELD_SINCE)) for key in self._log.state.snapshot(HELD_SINCE))
-        return [node for node in nodes if self._changed(node, grants.get(node, ()), ()) != self.of(node)]
+        revoked = self._revoked()
+        settled = self._settled
+        self._settled = {}
+        outdated: list[bytes] = []
+        for key, saved in self._log.state.snapshot(HELD_SINCE).items():
+            node = bytes.fromhex(key.removeprefix(HELD_SINCE))
+            standing = [grant for grant in grants.get(node, ()) if not is_revoked(grant, revoked)]
+            inputs = (saved.version, frozenset(grant.capabilities for grant in standing))
+            if settled.get(node) == inputs or self._changed(node, standing, ()) == self.of(node):
+                self._settled[node] = inputs
+            else:
+                outdated.append(node)
+        return outdated
 
     def _still_coming(self) -> list[Grant]:
         now_ms = self._clock.now_ms()
