@@ -6,12 +6,15 @@ from datetime import UTC, datetime
 
 import pytest
 from absences import check_flow, switch_off_for
+from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked
 from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.mesh.protocol.members import MEMBER_APPROVE, WhichMember
 from meshfold.testing import SimulatedMesh
 from meshfold.testing.broker.accounts import Account
 from node_parts import control_of, parts_of
+
+SECRET = route("edge", "vault", "secret", schema=Schema.str(), shreddable=True)
 
 
 async def test_a_login_that_is_refused_at_a_reconnect_leads_to_a_new_one_at_once(
@@ -112,6 +115,22 @@ async def test_a_restored_image_is_accepted_and_shown_until_the_newer_life_speak
         assert "from an older image replaces" in (await mesh.command("audit log --node hub --json")).out
     await mesh.advance(5)
     assert "two copies of edge" in str((await mesh.status()).problems)
+
+
+async def test_an_image_from_before_a_new_wrapping_key_comes_back(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    await mesh.stop(await mesh.start("edge"))
+    mesh.clone("edge", "image")
+    edge = await mesh.start("edge")
+    await edge.share(SECRET).ready()
+    await mesh.command(f"key shred {SECRET.text} 1", check=False)
+    await mesh.until(lambda: parts_of(edge).me.wrap_record)
+    await mesh.advance(2)
+    await mesh.stop(edge)
+    image = await mesh.start("image")
+    await mesh.until(lambda: parts_of(image).policy_sync.is_online, 10)
+    await mesh.advance(2)
+    assert (await mesh.status()).problems == []
 
 
 @pytest.mark.mesh(

@@ -275,10 +275,24 @@ class PolicySync:
         state = self._me.store.restart_state
         fresh = names - state.shredded()
         if fresh:
-            wrap = state.rotate_wrap(self._me.keys, self._me.identity)
-            self._scope.call_soon_threadsafe(partial(self._on_wrap_replaced, wrap.raw))
+            self._replace_wrap()
             state.note_shredded(fresh)
         self._scope.call_soon_threadsafe(partial(self._on_erased, names))
+
+    def replace_lost_wrap(self) -> None:
+        """Announce a new wrapping key soon, because others use one that this node does not have.
+
+        That is so if it was restored from an image, and has replaced its key after the image was taken.
+        """
+        state = self._me.store.restart_state
+        if state.writer is not None and self._old_wrap_ends_ms is None:
+            self._old_wrap_ends_ms = self._me.clock.mono_ms() + int(WRAP_OVERLAP_S * 1000)
+            state.writer.run(state.folder / "wrap", self._replace_wrap)
+
+    def _replace_wrap(self) -> None:
+        """Runs in the thread of the writer."""
+        wrap = self._me.store.restart_state.rotate_wrap(self._me.keys, self._me.identity)
+        self._scope.call_soon_threadsafe(partial(self._on_wrap_replaced, wrap.raw))
 
     def _announce_wrap(self, record: bytes) -> None:
         """Have messages to this node sealed to its newest wrapping key. A voter also sends key packets to itself."""

@@ -235,6 +235,10 @@ class Credentials:
         except (GrantDenied, GrantRevoked):
             self._policy_sync.saved_keys.erase()
             raise
+        except FrameRejected as error:
+            if error.reason == "unwrap":
+                self._policy_sync.replace_lost_wrap()
+            raise
         if answer.nonce != request.nonce:
             raise FrameRejected("replay", "the answer to another question")
         return answer

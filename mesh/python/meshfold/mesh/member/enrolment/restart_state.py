@@ -13,6 +13,7 @@ shredded    epochs of shreddable routes that this node has confirmed to have era
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -25,6 +26,8 @@ from meshfold.security import Identity, NodeKeys, PolicyRecord, StartRecord, Wra
 __all__ = ("RestartState",)
 
 SHREDDED_MAX: Final = 65_536
+#: A clock that is far ahead leaves room in the 32 bits of the counter of wrapping keys.
+WRAP_SECONDS_MAX: Final = 2**32 - 2**24
 
 
 class RestartState:
@@ -142,7 +145,9 @@ class RestartState:
         return self._write_wrap(keys, identity.cluster, last)
 
     def _write_wrap(self, keys: NodeKeys, cluster: bytes, last: WrapRecord | None) -> WrapRecord:
-        record = WrapRecord.issue(keys, cluster, last.counter + 1 if last else 1)
+        # By the clock, so that a node that is restored from an image overtakes the records of its lost lives.
+        counter = max(last.counter + 1 if last else 1, min(int(time.time()), WRAP_SECONDS_MAX))
+        record = WrapRecord.issue(keys, cluster, counter)
         self._write("wrap", record.raw)
         return record
 
