@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
@@ -37,7 +37,7 @@ _PREFETCHING: Final = only(QUEUE, release=Release(prefetch=256))
 _SHORT_STORE: Final = only(TABLE, SUMMARIES, release=Release(keep_events=20))
 #: A longer grace period gives longer logins, so that months pass in fewer steps.
 _FOR_MONTHS: Final = only(TABLE, grace="7d")
-_FOR_YEARS: Final = Layout((TABLE, SUMMARIES), gateways=1, workers=1, grace="7d")
+_WITH_VOTERS_AND_WORK: Final = replace(only(TABLE, SUMMARIES, grace="7d"), voters=3)
 
 _TABLE: Final = (
     # Faults
@@ -118,7 +118,8 @@ _TABLE: Final = (
     Action(years.a_month_passes, 0.3, layout=_FOR_MONTHS),
     Action(years.months_pass_with_an_operator, 0.3, layout=_FOR_MONTHS),
     Action(years.months_pass_unattended, 0.3, layout=_FOR_MONTHS),
-    Action(years.three_years_pass, 0, layout=_FOR_YEARS),
+    Action(years.three_years_pass, 0, layout=_FOR_MONTHS),
+    Action(years.three_years_pass_with_voters_and_work, 0, layout=_WITH_VOTERS_AND_WORK),
     Action(years.weekend_off, 0.3, layout=only(TABLE)),
     Action(years.weekend_paused, 0.3, layout=only(TABLE)),
     Action(years.boot_in_1970, 0.3, layout=only(TABLE)),

@@ -101,6 +101,10 @@ async def three_years_pass(plant: Plant, dice: Random) -> None:
             await plant.measure("half a year")
 
 
+async def three_years_pass_with_voters_and_work(plant: Plant, dice: Random) -> None:
+    await three_years_pass(plant, dice)
+
+
 async def _restart_anything(plant: Plant, dice: Random) -> None:
     await plant.restart(dice.choice([*plant.apps, *plant.voters, BROKER]), kill=dice.random() < 0.5)
 
