@@ -134,7 +134,7 @@ class Echo(Actor):
     value = In[int](int)
     echo = Out[int](int)
 
-    def run(self, tick: Tick) -> None:
+    def run(self, tick: Tick[None]) -> None:
         tick.done()
 
 

@@ -34,7 +34,7 @@ async def test_the_rules_follow_the_values_and_wrong_ones_change_nothing(
                 secret[key] = raw
 
     def release(rules: str) -> tuple[bool, str]:
-        secret["plan"] = msgspec.json.encode(Plan("plant", "", 1, {}, "root", "entry", False, rules))
+        secret["plan"] = msgspec.json.encode(Plan("plant", "", 1, {}, "root", "passphrase", False, rules))
         pod = VoterPod("mesh", "voters-0", tmp_path / "hub")
         return apply_rules(pod), pod.read(Revision, "export").text
 
