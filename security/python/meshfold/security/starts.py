@@ -286,7 +286,8 @@ class StartBook:
             # Copies that were not refused, and still run, are found again.
             if (clone := self._fenced.pop(tag, None)) is not None and tag in self._lives:
                 # The copy that goes on is the newest from now on.
-                self._lives[tag].sort(key=lambda life: life.record.incarnation in clone.copies)
+                copies = clone.copies
+                self._lives[tag].sort(key=lambda life: life.record.incarnation in copies)
 
     def _refuse(self, tag: bytes, incarnation: bytes) -> None:
         self._refused[tag, incarnation] = None

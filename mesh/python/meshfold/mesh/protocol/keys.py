@@ -47,8 +47,8 @@ class EpochList(Record, frozen=True):
     epochs: list[EpochRow]
     policy_epoch: int
     suite: int
-    #: when the root of the key tree got its epoch, in ms since 1970
-    root_since_ms: int
+    #: when the root of the key tree is rotated for its age, in ms since 1970
+    next_rotation_ms: int
 
 
 class RotateKey(ChangeRequest, frozen=True):

@@ -48,6 +48,7 @@ from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.key_rotation import AGE_MS_MAX
 from meshfold.security import Identity, Opener
 from meshfold.security.capability import check_pattern
 from meshfold.security.key_tree import path_of
@@ -186,8 +187,8 @@ class KeyHandlers:
             )
             for raised in self._store.listed()
         ]
-        root_since_ms = self._me.clock.now_ms() - await self._store.root_age_ms()
-        return EpochList(rows, record.policy_epoch, record.suite, root_since_ms)
+        next_rotation_ms = self._me.clock.now_ms() + AGE_MS_MAX - await self._store.root_age_ms()
+        return EpochList(rows, record.policy_epoch, record.suite, next_rotation_ms)
 
     async def rotate(self, sender: Identity, request: RotateKey) -> SignedChange[Rotation]:
         """Answer `key_rotate`: begin a new epoch for a route, or for everything below a prefix."""
