@@ -120,6 +120,7 @@ class HardenedClient(Client):
         self._collecting = False
         #: whether the socket did not accept all of the last write
         self._behind = False
+        self._has_hung_up = False
 
     @property
     def ssl_context(self) -> ssl.SSLContext:
@@ -244,6 +245,9 @@ class HardenedClient(Client):
         self._write(b"PING\r\n")
 
     async def _connect_to_server(self, s: Any) -> None:
+        if self._has_hung_up:
+            # `wait_for` loses a cancellation that comes together with its result, and nats-py would then reconnect for ever.
+            raise asyncio.CancelledError
         s.last_attempt = time.monotonic()
         self._abort()
         self._transport_encrypted = False
@@ -290,6 +294,7 @@ class HardenedClient(Client):
 
     async def hang_up(self) -> None:
         """Close at once, including the socket of a failed first connect, which `close` leaves open."""
+        self._has_hung_up = True
         # `close` would wait until the server has accepted the pending bytes, and it may be silent.
         self._pending = []
         self._pending_data_size = 0
