@@ -156,6 +156,10 @@ def local_identity(
         return NodeKeys.load(folder), known
     if known is None:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        if not (folder / "start").exists():
+            # A full disk or a crash may have left some keys. No node has run with them.
+            for path in folder.glob("*.key"):
+                path.unlink()
         keys = NodeKeys.generate()
         keys.save(folder)
     else:
