@@ -44,8 +44,7 @@ class Machine:
 
     def __init__(self, folder: Path, *via: str, environ: dict[str, str] | None = None) -> None:
         self.folder = folder
-        #: the prefix of every command
-        self.via = via
+        self._via = via
         #: the interpreter whose Meshfold is installed on this machine
         self.python = sys.executable
         self.environ = environ or {}
@@ -61,7 +60,7 @@ class Machine:
         """Start a program. `stop` ends it."""
         with (self.folder / f"log-{len(self.processes)}").open("w") as log:
             process = subprocess.Popen(
-                [*self.via, *command],
+                [*self._via, *command],
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,
@@ -78,7 +77,7 @@ class Machine:
     def run(self, *command: str) -> subprocess.CompletedProcess[str]:
         """Run a program and wait until it ends."""
         return subprocess.run(
-            [*self.via, *command],
+            [*self._via, *command],
             capture_output=True,
             text=True,
             stdin=subprocess.DEVNULL,

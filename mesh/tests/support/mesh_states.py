@@ -14,6 +14,7 @@ NOBODY_ANSWERS = MeshState(
     problems=[],
     asked_ms=(0, 0),
     plaintext=[],
+    authority_dir=None,
     login_faults=(),
     voters=[],
     clock_offsets={},

@@ -123,10 +123,9 @@ class IncomingBridge(Bridge):
             reject=reject,
         )
         self._scope.defer(self._close)
-        self._scope.spawn_threadsafe("subscribing", partial(self._subscribe, policy_sync))
+        self._scope.spawn_threadsafe("subscribing", self._subscribe)
 
-    async def _subscribe(self, policy_sync: PolicySync) -> None:
-        await policy_sync.wait_until_online()
+    async def _subscribe(self) -> None:
         subject = self._connection.subjects.route_any_site(self.form, self.route.addr)
         self._subscription = await self._connection.transport.subscribe(subject, self._on_arrival)
         self._subscribed_ms = self._clock.mono_ms()

@@ -53,6 +53,7 @@ class VoterRow(Record, frozen=True):
     #: the last entry of the control log that it has applied
     applied: int | None
     trouble: str
+    issuer_until_ms: int | None
 
 
 class VoterListing(Record, frozen=True):
@@ -63,8 +64,6 @@ class VoterListing(Record, frozen=True):
     leader: str | None
     #: None if this node has no policy
     grace_s: float | None
-    #: when the term of their issuers ends, unless a majority of them renews it
-    issuers_until_ms: int
     voters: list[VoterRow]
 
 

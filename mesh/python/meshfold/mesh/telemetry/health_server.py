@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import logging
 import socket
 import sys
 import threading
@@ -20,12 +21,11 @@ from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
 from meshfold.core.errors import ConfigError
-from meshfold.core.logs import get_logger
 from meshfold.mesh.base.forks import register_after_fork
 
 __all__ = ("HealthServer", "Page", "PageRequest")
 
-log = get_logger("meshfold.telemetry")
+log = logging.getLogger("meshfold.telemetry")
 
 CONNECTIONS_MAX: Final = 32
 #: Timeout for reading a request.

@@ -7,6 +7,7 @@ without counting them. The exporter is the standard one. It reads the `OTEL_EXPO
 from __future__ import annotations
 
 import importlib
+import logging
 import socket
 from collections.abc import Sequence
 from functools import lru_cache
@@ -14,13 +15,12 @@ from typing import Any, Protocol
 
 from meshfold.core import SpanRecord
 from meshfold.core.errors import ConfigError
-from meshfold.core.logs import get_logger
 from meshfold.mesh.telemetry.settings import GRPC, TelemetrySettings
 from meshfold.mesh.telemetry.spans import SpanAttributes, Value, describe
 
 __all__ = ("OtlpExporter", "SpanFactory", "otlp_exporter", "require_exporter")
 
-log = get_logger("meshfold.telemetry")
+log = logging.getLogger("meshfold.telemetry")
 
 INSTALL = "pip install 'meshfold[otel]'"
 
