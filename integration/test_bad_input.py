@@ -95,6 +95,7 @@ def test_a_path_that_the_shell_should_have_replaced_is_refused(
     assert {entry.name for entry in tmp_path.iterdir()} <= {"k"}
 
 
+@pytest.mark.soak
 def test_a_folder_with_other_files_and_what_is_no_folder_are_refused(
     meshfold: Callable[..., Any], tmp_path: Path
 ) -> None:
@@ -199,6 +200,7 @@ def test_a_read_only_disk_is_one_line(meshfold: Callable[..., Any], disk: Callab
     )
 
 
+@pytest.mark.soak
 def test_contexts_that_cannot_be_written_do_not_stop_a_mesh(
     meshfold: Callable[..., Any], tmp_path: Path
 ) -> None:

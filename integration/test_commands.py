@@ -17,7 +17,7 @@ import typer
 from machines import Machine, wait_for
 from meshfold.ops.cli.app import app
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 
 def commands(group: Any = None, before: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
