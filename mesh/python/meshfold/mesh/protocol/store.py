@@ -208,6 +208,12 @@ class RouteState(Record, frozen=True):
         declared = self.schema.get("version")
         return isinstance(declared, int) and declared > version
 
+    def events_after(self, passed: int, generation: str) -> int | None:
+        """Return how many events follow the first `passed`, also expired ones. None if those were counted in another generation."""
+        if generation not in ("", self.generation):
+            return None
+        return max(0, self.expired_events + self.events - passed)
+
 
 class AskState(Record, frozen=True):
     """The query `durable_state`."""

@@ -189,9 +189,7 @@ class Position(msgspec.Struct, array_like=True):
     def behind(self, route: Route[Any], state: RouteState) -> int | None:
         """Return how many events of a route were stored behind this position, also expired ones. None if that is not known."""
         passed = self.finished(route)
-        if passed is None or passed.generation not in ("", state.generation):
-            return None
-        return max(0, state.expired_events + state.events - passed.events)
+        return None if passed is None else state.events_after(passed.events, passed.generation)
 
     def rewound(self, since_ns: int) -> Position:
         """Return where a reader continues that is to read again from a time. That is never ahead of where it is."""

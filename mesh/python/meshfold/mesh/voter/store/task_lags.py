@@ -64,7 +64,7 @@ class TaskLags:
         for read in progress.inputs:
             if (state := self._state(read.route)) is None:
                 continue
-            if read.generation not in ("", state.generation):
+            if (unread := state.events_after(read.passed, read.generation)) is None:
                 return None
-            behind += max(0, state.expired_events + state.events - read.passed)
+            behind += unread
         return behind
