@@ -506,7 +506,7 @@ class Node(HandlesEvents):
 
         :param route: the input to partition, or several inputs with the `by` of each
         :param by: an expression, or a function of the value that returns a text or an int. None: the key of the event
-        :param partitions: 1 to 64. Another number than before needs `afresh`
+        :param partitions: 1 to 64. To change the number, pass `afresh=True`
         :raises WiringError: also if the function does not read `route`
         """
         from meshfold.mesh.work.operators_task import OperatorWiring

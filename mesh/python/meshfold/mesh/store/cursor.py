@@ -50,7 +50,7 @@ __all__ = ("SAVE_S", "Cursor", "note_key")
 
 #: Seconds between two saved positions.
 SAVE_S: Final = 0.1
-#: Seconds that the last position waits for the outputs before it.
+#: Seconds that a reader which ends waits for its outputs to reach the disk.
 OUTPUTS_S: Final = 3.0
 #: Events that an operator has skipped, and that the reader has not come to yet.
 SKIPPED_MAX: Final = 64
@@ -293,7 +293,7 @@ class Cursor:
             self.progress = Progress()
 
     def has_finished(self, event: str) -> bool:
-        """Return whether the position has the event with an id."""
+        """Return whether the reader has finished the event with this id."""
         producer, incarnation, route_tag, seq = parse_event_id(event)
         return self.position().has(route_tag + producer + incarnation, seq, seq)
 

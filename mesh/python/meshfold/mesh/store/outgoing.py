@@ -281,7 +281,7 @@ class DurableShare(Bridge):
         }
 
     async def _flush(self) -> None:
-        # What waits in memory would be lost, so it may exceed the size of the outbox.
+        # Events that still wait in memory would be lost, so the outbox takes them even if it is full.
         self.outbox.limit_bytes += sys.maxsize
         self._committer.wake()
         with contextlib.suppress(MeshfoldError):

@@ -70,8 +70,8 @@ class _Socket(TcpTransport):
     """Tries all addresses of a host name. nats-py waits for the first one until the timeout."""
 
     async def connect(self, uri: ParseResult, buffer_size: int, connect_timeout: int) -> None:
-        # If asyncio's race of addresses is cancelled just after one has won, that socket stays open until the garbage
-        # collector finds it. So only names race.
+        # With a delay, asyncio tries several addresses at once. If that is cancelled just after one has connected, its socket
+        # stays open until the garbage collector finds it. Only a host name needs the delay.
         delay_s = None if _is_address(uri.hostname or "") else NEXT_ADDRESS_S
         opening = asyncio.open_connection(
             uri.hostname, uri.port, limit=buffer_size, happy_eyeballs_delay=delay_s

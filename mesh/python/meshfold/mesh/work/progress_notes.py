@@ -19,9 +19,9 @@ FIRST_NOTE_S: Final = 5.0
 
 
 class ProgressNotes:
-    """The notes of the task that reads the inputs of a work. A note that is lost only makes the lag look larger.
+    """Reports for the task that reads the inputs of a work. After a crash, the last report can be a minute old.
 
-    :param progress: returns what the last commit of this node says, if that is the newest
+    :param progress: returns how far the last commit of this node has read. None if that is not known
     """
 
     def __init__(self, log: DurableLog, progress: Callable[[], TaskProgress | None]) -> None:

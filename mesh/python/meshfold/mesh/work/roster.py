@@ -55,7 +55,7 @@ class Roster:
         self.has_strangers = False
 
     def extend(self, tasks: Sequence[TaskName]) -> None:
-        """Take these tasks in place of the earlier ones, which are among them."""
+        """Replace the list of tasks by a longer one."""
         self._tasks = tasks
         self._reports = {}
         self.highest = {name.task: self.highest.get(name.task, 0) for name in tasks}

@@ -117,7 +117,7 @@ class _Offsets(msgspec.Struct, array_like=True):
     #: what was sent to it, and what is no longer in its inbox
     sent: list[int] = []
     done: list[int] = []
-    #: what it must have done before any partition gets more, because the keys are spread in another way since then
+    #: what was sent to it before `by` or the number of partitions last changed. No partition gets more until that is done
     barrier: list[int] = []
 
 
