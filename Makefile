@@ -80,7 +80,7 @@ clippy:
 types: packages
 	$(BIN)/python -m mypy
 	MYPYPATH=tools:core/tests:helm/tests:mesh/tests/support:ops/tests/support:security/tests:consensus/tests $(BIN)/python -m mypy $(sort tools benchmarks $(filter-out tools/% benchmarks/%,$(wildcard */tests)))
-	MYPYPATH=integration/containers:helm/cluster $(BIN)/python -m mypy integration/containers helm/cluster
+	MYPYPATH=tools:integration/containers:helm/cluster $(BIN)/python -m mypy integration/containers helm/cluster
 	$(BIN)/pyright --pythonpath $(BIN)/python
 
 fix: bootstrap

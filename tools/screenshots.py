@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
+from network_lock import network_lock
 from playwright.async_api import Browser, Page, async_playwright
 from sample_plant import running_plant
 
@@ -37,11 +38,13 @@ SETTLE_S = 2.0
 @contextlib.asynccontextmanager
 async def chromium() -> AsyncGenerator[Browser]:
     """Run a browser that can reach only loopback."""
-    async with (
-        async_playwright() as driver,
-        await driver.chromium.launch(executable_path=CHROMIUM, args=FLAGS) as browser,
-    ):
-        yield browser
+    with contextlib.ExitStack() as held:
+        await asyncio.to_thread(held.enter_context, network_lock(changes_interfaces=False))
+        async with (
+            async_playwright() as driver,
+            await driver.chromium.launch(executable_path=CHROMIUM, args=FLAGS) as browser,
+        ):
+            yield browser
 
 
 async def visit(page: Page, url: str) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from network_lock import network_lock
 
 if TYPE_CHECKING:
     from docker_mesh import ContainerMesh
@@ -34,9 +35,10 @@ def containers(engine: Any, request: pytest.FixtureRequest) -> Iterator[Containe
     """A running mesh with a NATS server, a hub and an edge node that exchange numbers. It is removed after the test."""
     from docker_mesh import ContainerMesh
 
-    mesh = ContainerMesh(engine)
-    try:
-        mesh.start()
-        yield mesh
-    finally:
-        mesh.stop()
+    with network_lock(changes_interfaces=True):
+        mesh = ContainerMesh(engine)
+        try:
+            mesh.start()
+            yield mesh
+        finally:
+            mesh.stop()

@@ -87,6 +87,7 @@ def check_ledgers(mesh: ContainerMesh, by_name: dict[str, dict[str, Any]], lives
 
 
 @pytest.mark.slow  # This one also runs in CI, with the checkout in place of the image.
+@pytest.mark.timeout(600)  # It may first wait for the tests that use a browser.
 def test_edge_and_hub_exchange_events_that_the_broker_cannot_read(
     containers: ContainerMesh, until: Until
 ) -> None:
