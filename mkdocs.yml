@@ -62,6 +62,7 @@ nav:
       - operate/alerts.md
       - operate/recovery.md
       - guide/joining.md
+      - guide/rules.md
       - guide/voters.md
       - guide/own-nats.md
       - guide/containers.md

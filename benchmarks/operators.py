@@ -36,7 +36,7 @@ def _rolling(graph: Graph, source: Route[float]) -> Pipeline[Any]:
 
 
 def _window(graph: Graph, source: Route[float]) -> Pipeline[Any]:
-    return graph.window(source, width=1_000_000, aggregate=mean())
+    return graph.window(source, width="1ms", aggregate=mean())
 
 
 def _lookup(graph: Graph, source: Route[float], combine: Any) -> Pipeline[Any]:

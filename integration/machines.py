@@ -44,7 +44,8 @@ class Machine:
 
     def __init__(self, folder: Path, *via: str, environ: dict[str, str] | None = None) -> None:
         self.folder = folder
-        self._via = via
+        #: the prefix of every command
+        self.via = via
         #: the interpreter whose Meshfold is installed on this machine
         self.python = sys.executable
         self.environ = environ or {}
@@ -60,7 +61,7 @@ class Machine:
         """Start a program. `stop` ends it."""
         with (self.folder / f"log-{len(self.processes)}").open("w") as log:
             process = subprocess.Popen(
-                [*self._via, *command],
+                [*self.via, *command],
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,
@@ -77,7 +78,7 @@ class Machine:
     def run(self, *command: str) -> subprocess.CompletedProcess[str]:
         """Run a program and wait until it ends."""
         return subprocess.run(
-            [*self._via, *command],
+            [*self.via, *command],
             capture_output=True,
             text=True,
             stdin=subprocess.DEVNULL,

@@ -114,6 +114,7 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "top": (lambda m: [], ("routes",)),
     "why": (lambda m: [latest(m)], ("event", "causes")),
     "doctor": (lambda m: [], ("checks",)),
+    "expiry": (lambda m: [], ("ends",)),
     "version": (lambda m: [], ("meshfold", "native", "server", "protocol")),
     "leader": (lambda m: ["control"], ("leader", "term", "token")),
     "route ls": (lambda m: [], ("routes",)),
@@ -128,24 +129,31 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
         lambda m: [m.ask("grant", "issue", "outsider", "edge/host/swap", "--action", "META_READ")["id"]],
         ("policy_epoch",),
     ),
+    "plan": (lambda m: [_rules(m)], ("revision", "changes", "rotates", "temporary")),
+    "apply": (lambda m: [_rules(m)], ("revision", "changes")),
+    "export": (lambda m: [], ("revision", "text")),
     "control usage": (lambda m: [], ("owners",)),
     "control ls": (lambda m: [], ("keys",)),
     "audit flow": (lambda m: [], ("routes", "unexplained")),
     "init": (lambda m: ["--dir", "other", "--key-file", "k"], ("mesh", "node", "id")),
-    "renew": (lambda m: ["--dir", "other", "--key-file", "k"], ("not_after_ms",)),
-    "backup": (lambda m: ["saved", "--dir", "state", "--key-file", "state/root.key"], ("file", "bytes")),
+    "backup": (lambda m: ["saved", "--dir", "state"], ("file", "bytes")),
     "restore": (lambda m: ["saved", "--dir", "new", "--key-file", "state/root.key"], ("voter", "restored")),
-    "service nats-config": (lambda m: ["--dir", "other", "--out", "nats.conf"], ("servers",)),
     "service install": (lambda m: ["--dir", "other", "--user", "root", "--out", "."], ("units",)),
     "new app": (lambda m: [], ("files",)),
     "invite": (lambda m: ["somebody"], ("mesh", "node", "id", "token")),
     "join": (lambda m: ["--dir", "second", "--token-file", _token(m)], ("mesh", "node", "id")),
     "node ls": (lambda m: [], ("nodes",)),
+    "node approve": (lambda m: ["guest"], ("name", "id", "dormant")),
     "node retire": (lambda m: ["guest"], ("name", "id", "retired", "policy_epoch")),
     "node rm": (lambda m: ["guest"], ("name", "id", "retired")),
 }
 #: Commands that other tests run, because they need a special mesh, such as one with a clone.
 ELSEWHERE = {"up", "ui", "node health", "node decide", "control rm"}
+
+
+def _rules(machine: Machine) -> str:
+    (machine.folder / "rules.toml").write_text("[roles.unused]\n")
+    return "rules.toml"
 
 
 def _token(machine: Machine) -> str:
@@ -283,7 +291,7 @@ def test_whoever_holds_no_grant_is_told_which_one_and_gets_exit_code_three(mesh:
         answer = mesh.meshfold(*command, *own)
         assert answer.returncode == 3, f"{command}: {answer.stderr}"
         assert answer.stdout == ""
-        assert "meshfold grant issue stranger" in answer.stderr
+        assert "to a role of stranger in rules.toml" in answer.stderr
         assert len(answer.stderr.strip().splitlines()) == 1, answer.stderr
 
 

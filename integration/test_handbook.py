@@ -1,4 +1,4 @@
-"""Runs the commands of docs/operate on hosts that are network namespaces. The test starts the units' commands in place of systemd.
+"""Runs the commands of docs/operate on hosts that are network namespaces. They have real users, and no systemd.
 
 If MESHFOLD_TEST_PREVIOUS names a checkout of the previous version after `make bootstrap`, the hosts start with that version.
 """
@@ -16,15 +16,16 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from machines import RUN_S, Machine, wait_for
-
-pytestmark = [pytest.mark.deploy, pytest.mark.timeout(900)]
+from hosts import Host
+from machines import wait_for
 
 HANDBOOK = Path(__file__).parents[1] / "docs/operate"
 CONTEXT = "--context node/context.json"
 #: The last number of each host's address. The new host `d` takes the address of `a`, and `e` that of `c`.
 ADDRESSES = {"a": 1, "b": 2, "c": 3, "d": 1, "e": 3, "edge": 9}
 REPLACES = {"d": "a", "e": "c"}
+SET_UP = ("Create the mesh", "Start the voters", "Say who may do what", "Run your application")
+COMMANDS_MAX = 25
 ALL_REPLICAS = "3 replicas survive"
 STORE_ONE = """
 from meshfold.core import Schema, route
@@ -42,28 +43,28 @@ def ip(command: str) -> None:
     subprocess.run(["ip", *command.split()], check=True)
 
 
+def section_of(page: str, section: str) -> str:
+    return (HANDBOOK / page).read_text().split(f"## {section}\n")[1].split("\n## ")[0]
+
+
+def commands_in(text: str) -> list[tuple[str, str, str]]:
+    """Return the host, the prompt and the line of each command. The host is empty for a command that runs on each one."""
+    blocks = "".join(re.findall(r"```console\n(.*?)```", text, re.DOTALL))
+    commands = re.findall(r"^([a-e]?)([$#]) (.*)$", blocks, re.MULTILINE)
+    assert commands and len(commands) == len(blocks.splitlines())
+    return commands
+
+
 class Plant:
     """Hosts at one switch."""
 
     def __init__(self, folder: Path) -> None:
+        self._folder = folder
         self._switch = f"mf{os.getpid()}-"
-        self._units: dict[tuple[str, str], subprocess.Popen[str]] = {}
-        self.hosts = {
-            name: Machine(folder / name, "ip", "netns", "exec", self._switch + name) for name in ADDRESSES
-        }
-        self._disk = folder / "b/node"
+        self.hosts: dict[str, Host] = {}
 
     def wire(self) -> None:
-        if previous := os.environ.get("MESHFOLD_TEST_PREVIOUS"):
-            for name in ("a", "b", "c", "edge"):
-                self.hosts[name].python = f"{previous}/.venv/bin/python"
-        # Host b has a disk of its own, with a little more space than `status` asks for, and host c a clock of its own.
-        self._disk.mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=320m,mode=700", "disk", self._disk], check=True)
-        clock = self.hosts["c"].environ["LD_PRELOAD"] = str(self.hosts["c"].folder / "clock.so")
-        subprocess.run(
-            ["cc", "-shared", "-fPIC", "-o", clock, Path(__file__).with_name("wrong_clock.c")], check=True
-        )
+        previous = os.environ.get("MESHFOLD_TEST_PREVIOUS")
         ip(f"netns add {self._switch}")
         ip(f"-n {self._switch} link add switch up type bridge")
         for name, number in ADDRESSES.items():
@@ -75,8 +76,18 @@ class Plant:
             )
             for command in (f"addr add 10.78.0.{number}/24 dev wire", "link set wire up", "link set lo up"):
                 ip(f"-n {space} {command}")
+            python = f"{previous}/.venv/bin/python" if previous and name not in REPLACES else sys.executable
+            self.hosts[name] = Host(self._folder / name, space, python)
             if name not in REPLACES:
                 self.plug(name)
+        for name in "bc":
+            self.run(name, "#", "meshfold new app")
+            self.run(name, "#", "mv app /var/lib/app")
+        # Host b has a disk of its own, with a little more space than `status` asks for, and host c a clock of its own.
+        self.run("b", "#", "mount --mkdir -t tmpfs -o size=320m,mode=755 disk /var/lib/meshfold")
+        source = Path(__file__).with_name("wrong_clock.c")
+        self.run("c", "#", f"cc -shared -fPIC -o /var/lib/clock.so {source}")
+        self.hosts["c"].via += ("LD_PRELOAD=/var/lib/clock.so",)
 
     def plug(self, host: str) -> None:
         ip(f"-n {self._switch} link set to-{host} master switch up")
@@ -84,80 +95,64 @@ class Plant:
     def power_off(self, host: str) -> None:
         """Cut the network first, so that no connection is closed."""
         ip(f"-n {self._switch} link set to-{host} down")
-        for process in self.hosts[host].processes:
-            process.kill()
-            process.wait()
+        self.hosts[host].kill()
 
-    def follow(self, page: str, section: str = "", on: str = "") -> None:
-        """Run the commands of a page, or of one section. `on` replaces the host of all commands."""
-        text = (HANDBOOK / page).read_text()
-        text = text.split(f"## {section}\n")[1].split("\n## ")[0] if section else text
-        commands = re.findall(r"^([a-e])[$#] (.*)$", text, re.MULTILINE)
-        assert commands
-        for host, line in commands:
-            self.run(on or host, line)
+    def follow(self, page: str, section: str, on: str = "") -> None:
+        """Run the commands of a section. `on` replaces the host `c` in them."""
+        text = section_of(page, section)
+        for rules in re.findall(r"```toml\n(.*?)```", text, re.DOTALL):
+            self.hosts["a"].path("/var/lib/meshfold/rules.toml").write_text(rules)
+        for host, prompt, line in commands_in(text):
+            self.run(on or host, prompt, line.replace("host-c", f"host-{on or 'c'}"))
 
-    def run(self, host: str, line: str) -> None:
-        machine = self.hosts[host]
-        match shlex.split(re.sub("/var/lib/(meshfold/)?", f"{machine.folder}/", line)):
+    def run(self, name: str, prompt: str, line: str) -> None:
+        """Run a command as root (`#`) or as the voter's user (`$`)."""
+        host = self.hosts[name]
+        match shlex.split(line):
             case ["scp", *files, target]:
                 for file in files:
-                    shutil.copy(machine.folder / file, self.hosts[target[:-1]].folder)
-            case ["cp", *_] as command:
-                machine.run(*command).check_returncode()
-            case ["rm", "-r", path]:
-                shutil.rmtree(path)
+                    shutil.copy(host.path(file), self.hosts[target[:-1]].folder)
+            case ["rsync", "--archive", "--mkpath", "--remove-source-files", source, target]:
+                other, _, folder = target.partition(":")
+                shutil.copytree(host.path(source), self.hosts[other].path(folder))
+                shutil.rmtree(host.path(source))
             case ["/opt/meshfold/bin/pip", "install", *_]:
-                service = machine.folder / "meshfold.service"
-                service.write_text(service.read_text().replace(machine.python, sys.executable))
-                machine.python = sys.executable
+                for unit in host.path("/etc/systemd/system").glob("*.service"):
+                    if not unit.is_symlink() and host.python in unit.read_text():
+                        unit.write_text(unit.read_text().replace(host.python, sys.executable))
+                host.python = sys.executable
             case ["timedatectl", "set-ntp", "true"]:
-                (machine.folder / "wrong-clock").unlink()
+                host.path("/var/lib/wrong-clock").unlink()
             case ["journalctl", "--vacuum-size=100M"]:
-                (self._disk / "filler").unlink()
-            case ["systemctl", "enable" as verb, "--now", *units] | ["systemctl", verb, *units]:
-                for unit in units:
-                    self._systemctl(host, verb, unit)
-            case ["meshfold", "service", "install", *options]:
-                if os.environ.get("MESHFOLD_TEST_PREVIOUS") and host in REPLACES:
-                    options.insert(0, f"--nats-name={REPLACES[host]}")
-                self._meshfold(machine, ["service", "install", "--out=.", "--user=root", *options])
-            case ["meshfold", *arguments]:
-                self._meshfold(machine, arguments)
-            case _:
-                raise AssertionError(f"unknown command: {line}")
+                host.path("/var/lib/meshfold/filler").unlink()
+            case words:
+                self._execute(host, prompt, words)
+                host.follow_systemctl()
 
-    def _meshfold(self, machine: Machine, arguments: list[str]) -> None:
-        """Run a command. One that asks the mesh is repeated while services start, as a person would do."""
+    def _execute(self, host: Host, prompt: str, words: list[str]) -> None:
+        """A command that asks the mesh is repeated while services start, as a person would do."""
+        command = [host.python, "-m", *words] if words[0] == "meshfold" else words
         errors = []
 
         def succeeds() -> bool:
-            done = machine.meshfold(*arguments)
+            done = host.run(*(host.as_user("meshfold", *command) if prompt == "$" else command))
             errors.append(done.stdout + done.stderr)
-            assert done.returncode == 0 or "--context" in arguments, errors
+            assert done.returncode == 0 or "--context" in words, errors
             return done.returncode == 0
 
-        wait_for(succeeds, lambda: f"{arguments}: {errors[-1]}{machine.logs()[-3000:]}")
+        wait_for(succeeds, lambda: f"{words}: {errors[-1]}{host.logs()[-3000:]}")
 
-    def _systemctl(self, host: str, verb: str, unit: str) -> None:
-        machine = self.hosts[host]
-        if verb in ("stop", "restart"):
-            self._units[host, unit].terminate()
-            self._units[host, unit].wait(RUN_S)
-        if verb != "stop":
-            path = machine.folder / f"{unit}.service"
-            if verb == "enable" and shutil.which("systemd-analyze"):
-                subprocess.run(["systemd-analyze", "verify", path], check=True)
-            settings = dict(re.findall(r"(\w+)=(.*)", path.read_text()))
-            command = settings["ExecStart"].replace("%H", host).replace("%S", str(machine.folder))
-            self._units[host, unit] = machine.start(
-                "env", *shlex.split(f"{settings.get('Environment', '')} {command}")
-            )
+    def ask(self, host: str, words: str) -> None:
+        self.run(host, "$", f"meshfold {words} {CONTEXT}")
+
+    def invite_to_edge(self, name: str, at: str) -> None:
+        self.ask(at, f"invite {name} --out {name}.token")
+        self.run(at, "#", f"scp /var/lib/meshfold/{name}.token edge:")
 
     def works(self, host: str) -> None:
         """Check that the voters decide, and that events of the edge node arrive afterwards."""
-        self.run(host, f"meshfold key rotate edge/host/memory {CONTEXT}")
-        self.run(host, f"meshfold route latest edge/host/memory {CONTEXT}")
+        self.ask(host, "key rotate edge/host/memory")
+        self.ask(host, "route latest edge/host/memory")
 
     def stores(self) -> None:
         """Check that the servers store an event."""
@@ -168,26 +163,30 @@ class Plant:
         )
         assert done.returncode == 0, done.stderr
 
+    def readers_of(self, name: str, path: str, users: list[str]) -> list[str]:
+        """Return those of the users who can read a file or folder."""
+        host = self.hosts[name]
+        return [user for user in users if host.run(*host.as_user(user, "test", "-r", path)).returncode == 0]
+
     def fill_disk(self) -> None:
         with suppress(OSError):
-            (self._disk / "filler").write_bytes(bytes(321 << 20))
+            self.hosts["b"].path("/var/lib/meshfold/filler").write_bytes(bytes(321 << 20))
 
     def doctor_says(self, words: str, meanwhile: Callable[[], object] = lambda: None, on: str = "a") -> None:
+        host = self.hosts[on]
+        doctor = host.as_user("meshfold", host.python, "-m", "meshfold", "doctor", *CONTEXT.split())
         said = [""]
 
         def says() -> bool:
             meanwhile()
-            said[0] = self.hosts[on].meshfold("doctor", *CONTEXT.split()).stdout
+            said[0] = host.run(*doctor).stdout
             return words in said[0]
 
         wait_for(says, lambda: said[0])
 
     def close(self) -> None:
-        for machine in self.hosts.values():
-            for process in machine.processes:
-                process.kill()
-            machine.stop()
-        subprocess.run(["umount", "--lazy", self._disk], check=False)
+        for host in self.hosts.values():
+            host.close()
         for name in ("", *ADDRESSES):
             subprocess.run(["ip", "netns", "del", self._switch + name], check=False)
 
@@ -204,22 +203,40 @@ def plant(tmp_path: Path) -> Iterator[Plant]:
         made.close()
 
 
-def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_fourth(plant: Plant) -> None:
-    for section in ("Create the mesh", "Start the services", "Add the voters"):
-        plant.follow("three-hosts.md", section)
-    plant.run("b", f"meshfold invite edge --out ../edge/token {CONTEXT}")
-    plant.hosts["edge"].start_meshfold("node", "run", "--dir=node", "--token-file=token", "--app=sampler")
-    plant.works("c")
-    for host, other in ("ca", "ab", "bc"):
-        plant.follow("maintenance.md", "Upgrade", on=host)
-        plant.works(host)
-        plant.run(other, f"meshfold route latest {host}/host/memory {CONTEXT}")
-    plant.follow("three-hosts.md", "Run your application")
+def test_the_set_up_has_five_apps_and_at_most_25_commands() -> None:
+    page = (HANDBOOK / "three-hosts.md").read_text()
+    commands = commands_in(page)
+    followed = [
+        command for section in SET_UP for command in commands_in(section_of("three-hosts.md", section))
+    ]
+    assert [command for command in commands if command[0]] == followed
+    assert not any(re.search("[|;&`]|[$][(]", line) for _, _, line in commands), (
+        "a line hides a second command"
+    )
+    assert sum(" --app " in line for _, _, line in commands) == 5
+    # Writing a file counts as a command.
+    assert sum(1 if host else 3 for host, _, _ in commands) + page.count("```toml") <= COMMANDS_MAX
 
+
+def check_users(plant: Plant) -> None:
+    """Each unit of host b can read its own files, and none of the others."""
+    users = ["meshfold", "meshfold-nats", "meshfold-sensor", "meshfold-host-b"]
+    for path, user in (
+        *((f"/var/lib/{user}", user) for user in users),
+        ("/var/lib/meshfold/node/authority/issuer/grant.key", "meshfold"),
+        ("/var/lib/meshfold-nats/jetstream", "meshfold-nats"),
+        ("/etc/meshfold/meshfold-nats.conf", "meshfold-nats"),
+        ("/var/lib/meshfold-sensor/node/sign.key", "meshfold-sensor"),
+        ("/etc/meshfold/sensor.token", "meshfold-sensor"),
+    ):
+        assert plant.readers_of("b", path, users) == [user], path
+
+
+def survive_faults(plant: Plant) -> None:
     plant.fill_disk()
     plant.doctor_says("No space left", meanwhile=lambda: plant.works("a"))
     plant.follow("recovery.md", "A full disk")
-    (plant.hosts["c"].folder / "wrong-clock").touch()
+    plant.hosts["c"].path("/var/lib/wrong-clock").touch()
     plant.doctor_says("the clock of c")
     plant.works("a")
     plant.follow("recovery.md", "A wrong clock")
@@ -228,12 +245,14 @@ def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_four
         plant.power_off(lost)
         plant.works(other)
         plant.plug(lost)
-        plant.run(lost, "systemctl start meshfold-nats meshfold")
-        plant.run(other, f"meshfold route latest {lost}/host/memory {CONTEXT}")
+        plant.hosts[lost].boot()
+        plant.ask(other, f"route latest host-{lost}/host/memory")
     plant.follow("maintenance.md", "Certificates and keys")
     plant.follow("recovery.md", "A lost NATS server")
 
-    plant.run("a", f"meshfold invite writer --out ../edge/writer.token {CONTEXT}")
+
+def recover_from_lost_hosts(plant: Plant) -> None:
+    plant.invite_to_edge("writer", at="a")
     plant.stores()
     plant.doctor_says(ALL_REPLICAS)
     plant.power_off("c")
@@ -249,19 +268,38 @@ def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_four
     plant.works("a")
 
     plant.follow("backup.md", "Make a backup")
-    assert not (plant.hosts["a"].folder / "trial").exists()
     assert b"context.json" not in (plant.hosts["d"].folder / "plant.backup").read_bytes()
     plant.works("a")
-    plant.run("a", "scp root.key d:")
+    plant.run("a", "#", "scp root.key d:")
     plant.power_off("a")
     plant.plug("d")
     plant.follow("backup.md", "Restore it")
     plant.works("d")
-    plant.hosts["b"].run("find", "node", "-mindepth", "1", "-delete").check_returncode()
+    plant.run("b", "$", "rm -r node")
     plant.plug("b")
     plant.follow("backup.md", "Return to three voters")
     plant.works("b")
     plant.plug("e")
-    plant.run("e", "systemctl start meshfold-nats")
+    plant.run("e", "#", "systemctl start meshfold-nats")
     plant.stores()
     plant.doctor_says(ALL_REPLICAS, on="d")
+
+
+@pytest.mark.deploy
+@pytest.mark.timeout(1800)
+def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_fourth(plant: Plant) -> None:
+    test_the_set_up_has_five_apps_and_at_most_25_commands()
+    for section in SET_UP:
+        plant.follow("three-hosts.md", section)
+    check_users(plant)
+    plant.invite_to_edge("edge", at="b")
+    plant.hosts["edge"].start_meshfold(
+        "node", "run", "--dir=node", "--token-file=edge.token", "--app=sampler"
+    )
+    plant.works("c")
+    for host, other in ("ca", "ab", "bc"):
+        plant.follow("maintenance.md", "Upgrade", on=host)
+        plant.works(host)
+        plant.ask(other, f"route latest host-{host}/host/memory")
+    survive_faults(plant)
+    recover_from_lost_hosts(plant)

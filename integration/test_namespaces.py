@@ -101,6 +101,7 @@ def found_mesh(broker: Machine, hub: Machine) -> None:
     """Run `init` on the hub's machine, and start the NATS server and the voter."""
     made = hub.ask(
         "init",
+        "--open",
         "--dir",
         "mesh",
         "--key-file",

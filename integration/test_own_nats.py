@@ -41,7 +41,7 @@ class Site:
 
     def begin(self) -> None:
         """Create the mesh, let the edge node join, run both nodes, and wait until events arrive."""
-        self.hub.ask("init", "--dir", "mesh", "--key-file", "root.key", "--nats", self.url)
+        self.hub.ask("init", "--open", "--dir", "mesh", "--key-file", "root.key", "--nats", self.url)
         reads = [part for name in routes_of() for part in ("--read", f"edge-1/host/{name}")]
         self.hub.start_meshfold("node", "run", "--dir", "mesh", *reads)
         wait_for(lambda: self.hub.meshfold("status").returncode == 0, self.hub.logs)

@@ -24,7 +24,9 @@ class Voters:
         self.machines = {name: Machine(folder / name) for name in NAMES}
         self.home = self.machines["hub-1"]
         options = [part for name in NAMES for part in ("--voter", name)]
-        made = self.home.ask("init", "--dir", "node", "--mesh", "plant", "--key-file", "root.key", *options)
+        made = self.home.ask(
+            "init", "--open", "--dir", "node", "--mesh", "plant", "--key-file", "root.key", *options
+        )
         for path in map(Path, made["carry"]):
             shutil.move(path, self.machines[path.name].folder / "node")
         conf = (self.home.folder / "node" / "nats-server.conf").read_text().splitlines()
@@ -129,9 +131,7 @@ def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Pa
         runs = machines[name].logs().count(" runs in mesh ")
         machine.environ["NATS_URL"] = server.url
         if invited_at is not None:
-            machine.environ["MESHFOLD_JOIN_TOKEN"] = invited_at.ask("invite", name, "--owner", "kiln")[
-                "token"
-            ]
+            machine.environ["MESHFOLD_JOIN_TOKEN"] = invited_at.ask("invite", name)["token"]
         running[name] = machine.start_meshfold("node", "run", "--dir", "node")
         wait_for(lambda: machine.logs().count(" runs in mesh ") > runs, machine.logs)
 

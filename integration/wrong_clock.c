@@ -1,4 +1,4 @@
-/* A library for LD_PRELOAD. The wall clock is an hour ahead while the current folder has the file `wrong-clock`. */
+/* A library for LD_PRELOAD. The wall clock is an hour ahead while the file /var/lib/wrong-clock exists. */
 #include <errno.h>
 #include <sys/syscall.h>
 #include <time.h>
@@ -6,7 +6,7 @@
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int result = syscall(SYS_clock_gettime, clock, now), error = errno;
-    if (result == 0 && clock == CLOCK_REALTIME && access("wrong-clock", F_OK) == 0) {
+    if (result == 0 && clock == CLOCK_REALTIME && access("/var/lib/wrong-clock", F_OK) == 0) {
         now->tv_sec += 3600;
     }
     errno = error;

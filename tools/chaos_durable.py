@@ -26,7 +26,6 @@ from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.security import Capability
-from meshfold.security.caveat import Caveat, CaveatKind
 
 if TYPE_CHECKING:
     from chaos import Faults
@@ -36,7 +35,7 @@ COUNTED: Final = route("relay", "chaos", "counted", schema=Schema.int())
 #: A number has the run of the source above these bits. The relay puts its count above the number.
 RUN_SHIFT: Final = 24
 COUNT_SHIFT: Final = 36
-REPLAY: Final = Capability(Action.REPLAY_READ, ">", (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),))
+REPLAY: Final = Capability(Action.REPLAY_READ, ">")
 
 
 def _note_acknowledged(run: int, count: int) -> None:

@@ -119,7 +119,9 @@ class ChaosMesh:
         self._proxied = proxied
         _FORKS.set_forkserver_preload([f"meshfold.{name}" for name in _PRELOADED])
         lock = RootLock(key=os.urandom(32))
-        init_mesh(folder / "v1", lock, mesh="chaos", voters=("v1",), url="nats://127.0.0.1:4222")
+        init_mesh(
+            folder / "v1", lock, mesh="chaos", voters=("v1",), url="nats://127.0.0.1:4222", is_open=True
+        )
         self.voters = ["v1"]
         self._made = 1
         self._root = self._authority("v1").root(lock)
@@ -151,7 +153,7 @@ class ChaosMesh:
             mesh="chaos",
             name=name,
             roles=("node",),
-            capabilities=capabilities_for(name, operator=operator),
+            capabilities=capabilities_for(name, is_open=True, operator=operator),
             url=self._own_url,
             expires_ms=int(time.time() + 3600) * 1000,
         )

@@ -38,6 +38,7 @@ import meshfold as mf
 
 celsius = mf.route("kiln", "thermal", "celsius", schema=mf.Schema.float())
 assert_type(celsius, mf.Route[float])
+assert_type(mf.Schema.of(list[int]), mf.Schema[list[int]])
 assert_type(mf.__version__, str)
 assert_type(mf.Network(mf.Graph(), "kiln"), mf.Network)
 

@@ -75,20 +75,20 @@ def keyed(graph: Graph) -> None:
 
 
 def window(graph: Graph) -> None:
-    graph.window(IN, width=100, disorder=30, grace=40, aggregate=mean(), late=LATE).into(OUT)
+    graph.window(IN, width="100ns", disorder="30ns", grace="40ns", aggregate=mean(), late=LATE).into(OUT)
 
 
 def sliding(graph: Graph) -> None:
-    graph.window(IN, width=100, slide=30, aggregate=sum_()).into(OUT)
+    graph.window(IN, width="100ns", slide="30ns", aggregate=sum_()).into(OUT)
     graph.pipe(OUT).map(value * 2).into(MID)
 
 
 def window_of_values(graph: Graph) -> None:
-    graph.window(IN, width=50, disorder=10, aggregate=lambda items: float(len(items))).into(OUT)
+    graph.window(IN, width="50ns", disorder="10ns", aggregate=lambda items: float(len(items))).into(OUT)
 
 
 def other_windows(graph: Graph) -> None:
-    graph.window(IN, gap=20, disorder=5, aggregate=sum_(), late=LATE).into(OUT)
+    graph.window(IN, gap="20ns", disorder="5ns", aggregate=sum_(), late=LATE).into(OUT)
     graph.window(IN, 3, aggregate=mean()).into(MID)
 
 
@@ -151,7 +151,7 @@ def with_itself(graph: Graph) -> None:
 
 def interval(graph: Graph) -> None:
     graph.publish(OTHER, 1.0, time=0)
-    graph.pipe(IN).interval_join(OTHER, 1000, value[0] + value[1], unsafe_cross=True).into(OUT)
+    graph.pipe(IN).interval_join(OTHER, "1us", value[0] + value[1], unsafe_cross=True).into(OUT)
 
 
 def paces(graph: Graph) -> None:

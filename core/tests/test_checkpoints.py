@@ -20,7 +20,6 @@ A, B, OUT, PULSE, SIDE = (
 #: Results of an actor's inputs.
 SUM = Stage("foreign", {"way": "spread"}, function=lambda port, *events: sum(event.value for event in events))
 GATE = route("check", "test", "gate", schema=Schema.bool())
-SECOND = 10**9
 
 SHADOW = {"write_ids": True, "fire_and_forget": False, "report_within": 0}
 
@@ -37,7 +36,7 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     "distinct": lambda g: g.pipe(A).map(value // 7).distinct(),
     "fan_in": lambda g: g.shapes.fan_in([A, B], OUT, order="timestamp", wait=3.0),
     "hysteresis": lambda g: g.pipe(A).hysteresis(20.0, 60.0),
-    "interval_join": lambda g: g.pipe(A).interval_join(B, 5 * SECOND),
+    "interval_join": lambda g: g.pipe(A).interval_join(B, "5s"),
     "join_latest": lambda g: g.pipe(A).join_latest(B, partition_by=True),
     "lookup_join": lambda g: g.pipe(A).lookup_join(B, missing="wait", wait=3.0, partition_by=True),
     "next_epoch": lambda g: g.pipe(A).stage(Stage("next_epoch", {"waiting_max": 9}, (Port(1, PULSE),))),
@@ -83,11 +82,11 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     ),
     "watchdog": lambda g: g.watchdog(PULSE, OUT, after=1.5, pulse=1),
     "window_count": lambda g: g.pipe(A).window(3),
-    "window_session": lambda g: g.pipe(A).window(gap=SECOND, aggregate=count()),
+    "window_session": lambda g: g.pipe(A).window(gap="1s", aggregate=count()),
     "inbox": lambda g: g.pipe(A).stage(
         Stage("inbox", {"direct": True, "tick": {"wait": "zip", "capacity": [90, 90]}}, (Port(1, B),)), SUM
     ),
-    "window_time": lambda g: g.pipe(A).window(width=7 * SECOND, slide=3 * SECOND, grace=9 * SECOND),
+    "window_time": lambda g: g.pipe(A).window(width="7s", slide="3s", grace="9s"),
 }
 STATELESS = {"filter", "key", "map", "mark", "repair"}
 

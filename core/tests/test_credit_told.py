@@ -49,7 +49,7 @@ def test_the_query_tells_the_credit_of_the_moment() -> None:
 def test_the_slots_of_a_window_are_credit_that_the_watermark_gives_back() -> None:
     graph = Graph()
     graph.window(
-        A, width=10, watermark=MARKS, items_max=4, aggregate=sum_(), event_time=lambda item: item
+        A, width="10ns", watermark=MARKS, items_max=4, aggregate=sum_(), event_time=lambda item: item
     ).into(SUMS)
 
     def slots() -> tuple[str, int, int, int]:

@@ -59,7 +59,7 @@ def told(app: Any) -> None:
 
 def rolled(app: Any) -> None:
     app.graph.pipe(READING).scan(lambda total, value: app.take(value) and total, 0.0).observe(app.take)
-    app.graph.window(READING, width=10, aggregate=app.take).observe(app.take)
+    app.graph.window(READING, width="10ns", aggregate=app.take).observe(app.take)
 
 
 def tapped(app: Any) -> None:
@@ -199,15 +199,17 @@ def kept(build: Callable[[Graph, App], Any]) -> Callable[[Any], None]:
     "build",
     [
         lambda g, app: g.pipe(READING).map(lambda _: [app]).window(3).observe(id),
-        lambda g, app: g.pipe(READING).map(lambda _: [app]).window(width=10, disorder=10**18).observe(id),
-        lambda g, app: g.pipe(READING).map(lambda _: [app]).window(gap=10**18).observe(id),
+        lambda g, app: (
+            g.pipe(READING).map(lambda _: [app]).window(width="10ns", disorder="1000000000s").observe(id)
+        ),
+        lambda g, app: g.pipe(READING).map(lambda _: [app]).window(gap="1000000000s").observe(id),
         lambda g, app: g.pipe(READING).map(lambda _: {"app": app}).distinct().observe(id),
         lambda g, app: g.pipe(READING).map(lambda _: (1, [app])).debounce(3600).observe(id),
         lambda g, app: g.pipe(READING).map(lambda _: [app]).join_latest(OTHER).observe(id),
         lambda g, app: (
             g.pipe(READING).map(lambda _: [app]).lookup_join(OTHER, missing="wait", wait=9e3).observe(id)
         ),
-        lambda g, app: g.pipe(READING).map(lambda _: [app]).interval_join(OTHER, 10**18).observe(id),
+        lambda g, app: g.pipe(READING).map(lambda _: [app]).interval_join(OTHER, "1000000000s").observe(id),
         lambda g, app: g.pipe(READING).scan(lambda last, _: [app], None).observe(id),
         lambda g, app: g.pipe(READING).map(lambda _: [app]).stream(),
     ],

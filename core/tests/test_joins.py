@@ -144,7 +144,7 @@ rows_strategy = st.lists(
 def test_interval_join_finds_each_pair_once_in_any_order(rows: list[Row], within: int) -> None:
     graph = Graph()
     seen: list[Any] = []
-    installed = graph.interval_join(LEFT, RIGHT, within, disorder=1000).observe(seen.append)
+    installed = graph.interval_join(LEFT, RIGHT, f"{within}ns", disorder="1us").observe(seen.append)
     for place, (side, time, key) in enumerate(rows):
         graph.publish(LEFT if side == "left" else RIGHT, place, time=time, key=key)
     assert sorted(seen) == pairs(rows, within)
@@ -161,7 +161,7 @@ def test_with_a_watermark_only_late_rows_are_missing_and_they_are_told(
     seen: list[Any] = []
     late: list[int] = []
     join = graph.interval_join(
-        LEFT, RIGHT, within, disorder=disorder, grace=grace, late=(LATE_LEFT, LATE_RIGHT)
+        LEFT, RIGHT, f"{within}ns", disorder=f"{disorder}ns", grace=f"{grace}ns", late=(LATE_LEFT, LATE_RIGHT)
     )
     installed = join.observe(seen.append)
     for r in (LATE_LEFT, LATE_RIGHT):
@@ -187,7 +187,7 @@ def test_with_a_watermark_only_late_rows_are_missing_and_they_are_told(
 @pytest.mark.covers("M58")
 def test_state_is_forgotten_behind_the_watermark() -> None:
     graph = Graph()
-    installed = graph.interval_join(LEFT, RIGHT, 5).observe(print)
+    installed = graph.interval_join(LEFT, RIGHT, "5ns").observe(print)
     for time in range(100, 200):
         graph.publish(RIGHT, time, time=time, key="k")
         graph.publish(LEFT, time, time=time, key="k")
@@ -198,11 +198,11 @@ def test_state_is_forgotten_behind_the_watermark() -> None:
 @pytest.mark.covers("M58")
 def test_rows_without_a_key_are_refused_unless_a_cross_was_meant() -> None:
     graph = Graph()
-    installed = graph.interval_join(LEFT, RIGHT, 5).observe(print)
+    installed = graph.interval_join(LEFT, RIGHT, "5ns").observe(print)
     graph.publish(LEFT, 1, time=1)
     assert installed.describe().failed == 1
     seen: list[Any] = []
-    graph.interval_join(LEFT, RIGHT, 5, unsafe_cross=True).observe(seen.append)
+    graph.interval_join(LEFT, RIGHT, "5ns", unsafe_cross=True).observe(seen.append)
     graph.publish(LEFT, 1, time=1)
     graph.publish(RIGHT, 2, time=2)
     assert seen == [(1, 2)]
@@ -215,7 +215,7 @@ def test_a_join_restored_from_a_checkpoint_knows_what_it_knew(kind: str) -> None
     plan = {
         "join_latest": graph.pipe(LEFT).join_latest(RIGHT),
         "lookup_join": graph.pipe(LEFT).lookup_join(RIGHT),
-        "interval_join": graph.pipe(LEFT).interval_join(RIGHT, 100),
+        "interval_join": graph.pipe(LEFT).interval_join(RIGHT, "100ns"),
     }[kind]
     first = plan.observe(seen.append)
     graph.flow.retain(RIGHT, history=0)

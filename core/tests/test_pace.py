@@ -108,13 +108,13 @@ def test_setting_the_wall_clock_changes_no_duration(kind: str, hours: int) -> No
 
 
 ON_EVENT_TIME: dict[str, Any] = {
-    "windows": lambda graph: graph.pipe(IN).window(width=10**9, aggregate=count()).into(OUT),
+    "windows": lambda graph: graph.pipe(IN).window(width="1s", aggregate=count()).into(OUT),
     "windows that slide": lambda graph: (
-        graph.pipe(IN).window(width=2 * 10**9, slide=10**9, disorder=10**9, aggregate=count()).into(OUT)
+        graph.pipe(IN).window(width="2s", slide="1s", disorder="1s", aggregate=count()).into(OUT)
     ),
-    "sessions": lambda graph: graph.pipe(IN).window(gap=10**9, aggregate=count()).into(OUT),
+    "sessions": lambda graph: graph.pipe(IN).window(gap="1s", aggregate=count()).into(OUT),
     "interval join": lambda graph: (
-        graph.pipe(IN).interval_join(IN, 5 * 10**8, lambda a, b: a + b, unsafe_cross=True).into(OUT)
+        graph.pipe(IN).interval_join(IN, "500ms", lambda a, b: a + b, unsafe_cross=True).into(OUT)
     ),
     "fan in": lambda graph: graph.shapes.fan_in([IN, AUX], OUT, order="timestamp", wait=1.0),
 }
@@ -172,7 +172,7 @@ def test_event_time_begins_anew_when_the_clock_was_set_back_between_two_lives(na
 def test_times_that_are_not_those_of_this_clock_do_not_begin_anew_with_it() -> None:
     graph, clock = timed()
     clock.set_wall(10**18)
-    operator = graph.pipe(IN).window(width=10**9, aggregate=count()).into(OUT)
+    operator = graph.pipe(IN).window(width="1s", aggregate=count()).into(OUT)
     graph.flow.retain(OUT, history=100)
     # Another clock was right all along.
     for second in range(10):

@@ -255,7 +255,7 @@ def test_whoever_publishes_on_an_ephemeral_route_gets_its_taint_and_its_end() ->
     bare = route("a", "b", "c", schema=Schema.int(), layer="ephemeral")
     with pytest.raises(WiringError, match="time to live"):
         graph.publish(bare, 1)
-    held = graph.flow.ephemeral("a", "b", "d", schema=Schema.int(), ttl_s=60)
+    held = graph.flow.ephemeral("a", "b", "d", schema=Schema.int(), ttl=60)
     graph.pipe(NUMBERS).map(lambda value: value + 1).into(held.route)
     seen: list[Event[int]] = []
     graph.observe(held.route, seen.append)
@@ -273,7 +273,7 @@ def test_whoever_publishes_on_an_ephemeral_route_gets_its_taint_and_its_end() ->
 def test_at_the_end_everything_of_it_goes() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
-    r = graph.flow.ephemeral("a", "b", "c", schema=Schema.int(), ttl_s=5).route
+    r = graph.flow.ephemeral("a", "b", "c", schema=Schema.int(), ttl=5).route
     graph.observe(r, lambda event: None)
     graph.pipe(r).map(lambda value: value + 1).into(NUMBERS)
     back = graph.pipe(OUT).into(r)

@@ -29,7 +29,7 @@ TEMPERATURE = route("kiln-7", "thermal", "temperature", schema=Schema.float("Cel
 def test_an_ephemeral_route_keeps_nothing_and_ends_with_its_lifetime() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
-    noise = graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl_s=10.0)
+    noise = graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl=10.0)
     seen: list[float] = []
     graph.observe(noise.route, lambda event: seen.append(event.value))
     event = noise.publish(0.5)
@@ -52,13 +52,13 @@ def test_an_ephemeral_route_keeps_nothing_and_ends_with_its_lifetime() -> None:
     with pytest.raises(WiringError, match="has ended"):
         noise.publish(0.5)
     with pytest.raises(WiringError, match="used before"):
-        graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl_s=10.0)
+        graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl=10.0)
 
 
 @pytest.mark.covers("M102")
 def test_the_system_clock_ends_it_without_anybody_asking() -> None:
     graph = Graph()
-    noise = graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl_s=0.01)
+    noise = graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl=0.01)
     while noise.open:
         graph.latest(noise.route)
     assert noise.latest is None
@@ -68,7 +68,7 @@ def test_the_system_clock_ends_it_without_anybody_asking() -> None:
 def test_seeded_entropy_says_its_seed_and_promotion_keeps_the_taint() -> None:
     graph = Graph()
     kept = route("kiln-7", "noise", "kept", schema=Schema.float())
-    with graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl_s=10.0, seed=7) as noise:
+    with graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl=10.0, seed=7) as noise:
         with pytest.raises(WiringError, match="no value to promote"):
             noise.promote(kept)
         event = noise.publish(0.5)
@@ -88,7 +88,7 @@ def test_an_ephemeral_route_is_private() -> None:
     graph = Graph()
     reader = graph.access.principal("reader")
     graph.access.grant(reader, ">", Action.META_READ | Action.OWN)
-    noise = graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl_s=10.0)
+    noise = graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl=10.0)
     view = graph.view(reader)
     with pytest.raises(GrantDenied, match="private"):
         view.observe(noise.route, print)
@@ -99,7 +99,7 @@ def test_an_ephemeral_route_is_private() -> None:
 @pytest.mark.parametrize("ttl_s", [0, -1, 1e12, float("nan")])
 def test_an_ephemeral_route_needs_a_lifetime(ttl_s: float) -> None:
     with pytest.raises(WiringError, match="cannot live"):
-        Graph().flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl_s=ttl_s)
+        Graph().flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl=ttl_s)
 
 
 class Recorder(Middleware):

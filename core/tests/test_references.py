@@ -165,20 +165,20 @@ CONTENTS: list[tuple[Any, Callable[[list[int]], Any], Schema[Any]]] = [
 def windows(random: Random) -> None:
     width = random.randint(1, 20)
     slide = random.randint(1, 20)
-    compare(random, {"width": width, "slide": slide}, partial(Windows, width, slide))
+    compare(random, {"width": f"{width}ns", "slide": f"{slide}ns"}, partial(Windows, width, slide))
 
 
 def sessions(random: Random) -> None:
     gap = random.randint(1, 12)
-    compare(random, {"gap": gap}, partial(Sessions, gap))
+    compare(random, {"gap": f"{gap}ns"}, partial(Sessions, gap))
 
 
-def compare(random: Random, extent: dict[str, int], make: Callable[..., Windows | Sessions]) -> None:
+def compare(random: Random, extent: dict[str, str], make: Callable[..., Windows | Sessions]) -> None:
     grace = random.choice([0, 0, 5, 40])
     disorder = random.choice([None, 0, 0, 3, 10])
     aggregate, result, schema = random.choice(CONTENTS)
-    options: dict[str, Any] = {"grace": grace, "aggregate": aggregate, "late": LATE[0], **extent}
-    options |= {"watermark": MARKS} if disorder is None else {"disorder": disorder}
+    options: dict[str, Any] = {"grace": f"{grace}ns", "aggregate": aggregate, "late": LATE[0], **extent}
+    options |= {"watermark": MARKS} if disorder is None else {"disorder": f"{disorder}ns"}
     reader = Reader(random, results_into(lambda graph: graph.window(LEFT, **options), schema))
     reference = make(grace=grace, disorder=disorder, result=result)
 
@@ -197,9 +197,14 @@ def joins(random: Random) -> None:
         within = random.randint(0, 10)
         grace = random.choice([0, 5])
         disorder = random.choice([0, 3])
-        options: dict[str, Any] = {"grace": grace, "disorder": disorder, "late": LATE, "unsafe_cross": False}
+        options: dict[str, Any] = {
+            "grace": f"{grace}ns",
+            "disorder": f"{disorder}ns",
+            "late": LATE,
+            "unsafe_cross": False,
+        }
         keyed = {"partition_by": None}
-        build = observed(lambda graph: graph.interval_join(*SIDES, within, **options, **keyed))
+        build = observed(lambda graph: graph.interval_join(*SIDES, f"{within}ns", **options, **keyed))
         reference: Any = IntervalJoin(within, grace, disorder)
     elif kind == "latest":
         build = observed(lambda graph: graph.pipe(LEFT).join_latest(SIDES[1], partition_by=True))

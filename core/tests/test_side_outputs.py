@@ -52,7 +52,7 @@ def collect(graph: Graph, source: Route[Any]) -> list[Any]:
 @each_way
 def test_late_records_of_a_window_keep_their_key_and_time(publish: Publish) -> None:
     with Graph() as graph, graph.stream(SIDE) as late:
-        graph.pipe(SOURCE).window(width=1000, aggregate=count(), late=SIDE).into(COUNTS)
+        graph.pipe(SOURCE).window(width="1us", aggregate=count(), late=SIDE).into(COUNTS)
         publish(graph, SOURCE, BATCHES)
         events = [(event.value, event.key, event.time) for event in late.blocking(0)]
         assert events == [(Batch(3), "kiln", 600), (Batch(4), "kiln", 700)]
@@ -63,7 +63,7 @@ def test_late_records_of_a_window_keep_their_key_and_time(publish: Publish) -> N
 def test_records_that_a_function_made_reach_the_late_route(publish: Publish) -> None:
     with Graph() as graph:
         late = collect(graph, SIDE)
-        graph.pipe(NUMBERS).map(Batch).window(width=1000, aggregate=count(), late=SIDE).into(COUNTS)
+        graph.pipe(NUMBERS).map(Batch).window(width="1us", aggregate=count(), late=SIDE).into(COUNTS)
         publish(graph, NUMBERS, [1, 2, 3, 4])
         assert late == LATE
 
@@ -73,7 +73,7 @@ def test_late_records_of_both_sides_of_a_join_reach_their_routes(publish: Publis
     with Graph() as graph:
         left = collect(graph, SIDE)
         right = collect(graph, OTHER_SIDE)
-        graph.pipe(SOURCE).interval_join(OTHER, 10, lambda _, __: 1, late=(SIDE, OTHER_SIDE)).into(COUNTS)
+        graph.pipe(SOURCE).interval_join(OTHER, "10ns", lambda _, __: 1, late=(SIDE, OTHER_SIDE)).into(COUNTS)
         graph.publish(OTHER, Batch(0), key="kiln", time=9000)
         publish(graph, SOURCE, BATCHES)
         graph.publish(OTHER, Batch(5), key="kiln", time=100)
@@ -130,7 +130,7 @@ def test_a_late_value_of_another_type_fails_alone_and_names_the_route(publish: P
         return Batch(number) if number == 3 else number
 
     with Graph() as graph, graph.stream(COUNTS) as late:
-        graph.pipe(NUMBERS).map(spoil).window(width=1000, aggregate=count(), late=COUNTS).into(
+        graph.pipe(NUMBERS).map(spoil).window(width="1us", aggregate=count(), late=COUNTS).into(
             route("plant", "kiln", "windows", schema=Schema.int())
         )
         publish(graph, NUMBERS, [1, 2, 3, 4])

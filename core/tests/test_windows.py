@@ -73,8 +73,8 @@ def test_idle_partitions_are_forgotten() -> None:
     assert window.describe().stages[1].gauges == {"partitions": 2, "items": 2, "evicted": 0}
 
 
-@pytest.mark.parametrize("extent", [{"width": 100}, {"gap": 50}])
-def test_the_key_that_was_silent_for_longest_makes_room_and_fires_first(extent: dict[str, int]) -> None:
+@pytest.mark.parametrize("extent", [{"width": "100ns"}, {"gap": "50ns"}])
+def test_the_key_that_was_silent_for_longest_makes_room_and_fires_first(extent: dict[str, Any]) -> None:
     graph = Graph()
     graph.flow.retain(OUT, history=10)
     window = graph.window(IN, aggregate=count(), keys_max=2, **extent).into(OUT)
@@ -105,7 +105,7 @@ def test_an_aggregate_over_the_last_values(aggregate: Any) -> None:
 def test_a_jump_of_the_watermark_fires_every_end_it_passed_in_order() -> None:
     graph = Graph()
     ends: list[int] = []
-    graph.window(IN, width=2, watermark=MARKS, aggregate=count()).into(OUT)
+    graph.window(IN, width="2ns", watermark=MARKS, aggregate=count()).into(OUT)
     graph.observe(OUT, lambda event: ends.append(event.time))
     for time in (1, 3, 5, 7):
         graph.publish(IN, time, time=time)
@@ -117,7 +117,7 @@ def test_a_jump_of_the_watermark_fires_every_end_it_passed_in_order() -> None:
 def test_without_a_watermark_route_the_latest_time_less_disorder_counts_and_never_goes_back() -> None:
     graph = Graph()
     seen: list[Any] = []
-    installed = graph.window(IN, width=10, disorder=5).observe(seen.append)
+    installed = graph.window(IN, width="10ns", disorder="5ns").observe(seen.append)
     for time in (3, 12, 9, 15, 10, 14, 30):
         graph.publish(IN, time, time=time)
     assert seen == [(3, 9, 10), (12, 14, 15)]
@@ -129,7 +129,7 @@ def test_without_a_watermark_route_the_latest_time_less_disorder_counts_and_neve
 def test_events_of_one_time_are_all_in_time_without_any_disorder(how: str) -> None:
     graph = Graph(clock=ManualClock(1_000), seed=1)
     seen: list[int] = []
-    installed = graph.window(IN, width=10, aggregate=count()).observe(seen.append)
+    installed = graph.window(IN, width="10ns", aggregate=count()).observe(seen.append)
     for time in (10, 11, 20):
         if how == "one by one":
             for item in range(500):
@@ -150,7 +150,7 @@ def test_values_published_without_times_share_one_and_none_of_them_is_late() -> 
     clock = ManualClock(5_000)
     graph = Graph(clock=clock, seed=1)
     seen: list[int] = []
-    graph.window(IN, width=1_000_000_000, aggregate=count()).observe(seen.append)
+    graph.window(IN, width="1s", aggregate=count()).observe(seen.append)
     graph.publish_many(IN, list(range(10_000)))
     clock.advance(2.0)
     graph.publish(IN, 1)
@@ -161,7 +161,7 @@ def test_values_published_without_times_share_one_and_none_of_them_is_late() -> 
 def test_a_correction_has_the_same_end_and_the_next_revision() -> None:
     graph = Graph()
     rows: list[tuple[int, int, int]] = []
-    window = graph.window(IN, width=10, grace=10, watermark=MARKS, aggregate=lambda items: sum(items))
+    window = graph.window(IN, width="10ns", grace="10ns", watermark=MARKS, aggregate=lambda items: sum(items))
     installed = window.into(OUT)
     graph.observe(OUT, lambda event: rows.append((event.time, event.logical_time, event.value)))
     graph.publish(IN, 1, time=5)
@@ -179,7 +179,7 @@ def test_a_correction_has_the_same_end_and_the_next_revision() -> None:
 def test_a_value_behind_the_watermark_counts_while_its_window_is_open() -> None:
     graph = Graph()
     seen: list[int] = []
-    installed = graph.window(IN, width=60, aggregate=count()).observe(seen.append)
+    installed = graph.window(IN, width="60ns", aggregate=count()).observe(seen.append)
     for time in (10, 9, 12, 11, 30, 29, 61, 62):
         graph.publish(IN, 1, time=time)
     assert seen == [6]
@@ -190,7 +190,7 @@ def test_a_value_behind_the_watermark_counts_while_its_window_is_open() -> None:
 def test_a_window_has_fired_for_keys_without_a_value_in_it_too() -> None:
     graph = Graph()
     seen: list[int] = []
-    installed = graph.window(IN, width=10, aggregate=count()).observe(seen.append)
+    installed = graph.window(IN, width="10ns", aggregate=count()).observe(seen.append)
     graph.publish(IN, 1, time=5, key="a")
     graph.publish(IN, 1, time=25, key="a")
     graph.publish(IN, 1, time=6, key="b")
@@ -201,7 +201,7 @@ def test_a_window_has_fired_for_keys_without_a_value_in_it_too() -> None:
 def test_a_late_value_that_joins_two_sessions_takes_back_the_result_that_no_longer_holds() -> None:
     graph = Graph()
     graph.flow.retain(OUT, history=10)
-    graph.window(IN, gap=5, grace=100, aggregate=sum_()).map(lambda total: int(total)).into(OUT)
+    graph.window(IN, gap="5ns", grace="100ns", aggregate=sum_()).map(lambda total: int(total)).into(OUT)
     for time in (1, 5, 15, 20, 40):
         graph.publish(IN, 1, time=time)
     rows = [(event.time, event.logical_time, event.value) for event in graph.replay(OUT).events]
@@ -274,7 +274,9 @@ def test_one_time_from_the_future_is_late_and_the_others_go_on() -> None:
     graph = Graph()
     seen: list[int] = []
     ahead: list[int] = []
-    installed = graph.window(IN, width=10, aggregate=count(), ahead_max=100, late=LATE).observe(seen.append)
+    installed = graph.window(IN, width="10ns", aggregate=count(), ahead_max="100ns", late=LATE).observe(
+        seen.append
+    )
     graph.observe(LATE, lambda event: ahead.append(event.value))
     for time in range(1000):
         graph.publish(IN, time, time=10**12 if time in (0, 50, 51, 500) else time)
@@ -287,7 +289,7 @@ def test_one_time_from_the_future_is_late_and_the_others_go_on() -> None:
 
 def test_behind_a_gap_in_a_recording_time_goes_on_after_a_hundred_values() -> None:
     graph = Graph()
-    installed = graph.window(IN, width=10, aggregate=count(), ahead_max=100).observe(print)
+    installed = graph.window(IN, width="10ns", aggregate=count(), ahead_max="100ns").observe(print)
     for time in (*range(1000), *range(10**9, 10**9 + 1000)):
         graph.publish(IN, 1, time=time)
     assert installed.counters.dropped == {"ahead": 99}
@@ -298,8 +300,7 @@ def test_a_live_time_is_never_too_far_ahead_however_long_nothing_came() -> None:
     clock = ManualClock(10**18)
     graph = Graph(clock=clock)
     seen: list[int] = []
-    second = 10**9
-    window = graph.window(IN, width=60 * second, aggregate=count(), ahead_max=5 * second)
+    window = graph.window(IN, width="60s", aggregate=count(), ahead_max="5s")
     installed = window.observe(seen.append)
     # The first device believes that it is 1970.
     graph.publish(IN, 1, time=0)
@@ -313,7 +314,7 @@ def test_a_live_time_is_never_too_far_ahead_however_long_nothing_came() -> None:
 @pytest.mark.covers("M53")
 def test_a_window_over_budget_drops_counts_and_taints() -> None:
     graph = Graph()
-    installed = graph.window(IN, width=10, watermark=MARKS, aggregate=count(), items_max=2).into(OUT)
+    installed = graph.window(IN, width="10ns", watermark=MARKS, aggregate=count(), items_max=2).into(OUT)
     for time in (1, 2, 3):
         graph.publish(IN, time, time=time)
     graph.publish(MARKS, 10)
@@ -326,7 +327,7 @@ def test_a_window_over_budget_drops_counts_and_taints() -> None:
 def test_a_window_that_is_full_goes_on_once_its_end_has_come() -> None:
     graph = Graph()
     seen: list[int] = []
-    installed = graph.window(IN, width=10, aggregate=count(), items_max=3).observe(seen.append)
+    installed = graph.window(IN, width="10ns", aggregate=count(), items_max=3).observe(seen.append)
     for time in range(1, 100):
         graph.publish(IN, 1, time=time)
     assert len(seen) == 9
@@ -343,7 +344,7 @@ def test_an_idle_source_holds_nobody_back() -> None:
     remote = Graph(name="remote", clock=clock, seed=2)
     tap = remote.links.tap(IN)
     inlet = graph.links.inlet(IN)
-    graph.window(IN, width=10, idle=2.0).observe(seen.append)
+    graph.window(IN, width="10ns", idle=2.0).observe(seen.append)
     remote.publish(IN, 1, time=1)
     batch = tap.drain()
     assert batch is not None
@@ -372,7 +373,7 @@ def sessions(items: list[tuple[int, int]], gap: int) -> list[tuple[int, ...]]:
 def test_sessions_are_the_runs_of_near_times_in_whatever_order_they_come(times: list[int], gap: int) -> None:
     graph = Graph()
     seen: list[Any] = []
-    installed = graph.window(IN, gap=gap, watermark=MARKS).observe(seen.append)
+    installed = graph.window(IN, gap=f"{gap}ns", watermark=MARKS).observe(seen.append)
     for place, time in enumerate(times):
         graph.publish(IN, place, time=time)
     graph.publish(MARKS, 1000)
@@ -386,13 +387,13 @@ def test_an_aggregate_by_time_from_a_field_of_the_value() -> None:
     rows = route("win", "test", "rows", schema=Schema.of(dict[str, int], name="rows"))
     seen: list[Any] = []
     options: dict[str, Any] = {"event_time": field("at"), "partition_by": field("who")}
-    graph.window(rows, width=10, aggregate=mean(of=field("x")), watermark=MARKS, **options).observe(
+    graph.window(rows, width="10ns", aggregate=mean(of=field("x")), watermark=MARKS, **options).observe(
         seen.append
     )
     python: list[Any] = []
     by_function = graph.window(
         rows,
-        width=10,
+        width="10ns",
         watermark=MARKS,
         event_time=lambda row: row["at"],
         partition_by=lambda row: str(row["who"]),
@@ -407,7 +408,7 @@ def test_an_aggregate_by_time_from_a_field_of_the_value() -> None:
 @pytest.mark.covers("M55")
 def test_the_watermark_of_an_operator_is_the_one_it_works_by() -> None:
     graph = Graph()
-    installed = graph.window(IN, width=10, watermark=MARKS).observe(print)
+    installed = graph.window(IN, width="10ns", watermark=MARKS).observe(print)
     assert "watermark" not in installed.describe().stages[0].gauges
     graph.publish(MARKS, 7)
     graph.publish(MARKS, 3)
@@ -432,22 +433,22 @@ def test_taints_stay_while_the_state_holds_what_was_tainted() -> None:
     "options",
     [
         {},
-        {"size": 2, "width": 3},
+        {"size": 2, "width": "3ns"},
         {"size": 0},
-        {"width": 0},
-        {"width": 10, "slide": -1},
-        {"gap": 0},
-        {"width": 5, "grace": -1},
-        {"width": 5, "every": "1d"},
-        {"every": "1d", "slide": 5},
+        {"width": "0ns"},
+        {"width": "10ns", "slide": "-1ns"},
+        {"gap": "0ns"},
+        {"width": "5ns", "grace": "-1ns"},
+        {"width": "5ns", "every": "1d"},
+        {"every": "1d", "slide": "5ns"},
         {"every": "1h"},
         {"every": "0d"},
         {"every": "d"},
         {"every": "99999999999d"},
         {"every": "1d", "zone": "Europe/Atlantis"},
-        {"width": 5, "ahead_max": -1},
-        {"width": 1_000_000, "slide": 1},
-        {"width": 5, "event_time": event_time, "idle": -1.0},
+        {"width": "5ns", "ahead_max": "-1ns"},
+        {"width": "1000000ns", "slide": "1ns"},
+        {"width": "5ns", "event_time": event_time, "idle": -1.0},
     ],
 )
 def test_windows_that_make_no_sense_are_refused(options: dict[str, Any]) -> None:
@@ -458,21 +459,29 @@ def test_windows_that_make_no_sense_are_refused(options: dict[str, Any]) -> None
 
 
 @pytest.mark.parametrize("name", ["width", "slide", "gap", "disorder", "grace", "ahead_max", "within"])
-@pytest.mark.parametrize("wrong", [1e9, "1s", True, 1 << 63, timedelta(seconds=1)])
-def test_a_duration_of_event_time_that_is_no_int_is_refused_as_one(name: str, wrong: Any) -> None:
+@pytest.mark.parametrize("wrong", [5, 1e9, True, "1 s", f"{1 << 63}ns", timedelta(seconds=-1)])
+def test_a_duration_of_event_time_needs_a_unit(name: str, wrong: Any) -> None:
     pipe = Graph().pipe(IN)
-    with pytest.raises(WiringError, match=f"{name}=.* is not a duration of event time.*use ns"):
+    with pytest.raises(WiringError, match=f"{name} cannot be .*with a unit"):
         if name == "within":
             pipe.interval_join(OUT, wrong)
         else:
-            pipe.window(**{**({} if name == "gap" else {"width": 10}), name: wrong})
+            pipe.window(**{**({} if name == "gap" else {"width": "10ns"}), name: wrong})
+
+
+@pytest.mark.parametrize("width", ["1.5s", "1500ms", timedelta(seconds=1.5)])
+def test_texts_and_timedeltas_are_the_same_durations(width: str | timedelta) -> None:
+    graph = Graph()
+    window = graph.window(IN, width=width, idle=width, aggregate=count()).into(OUT)
+    config = window.describe().stages[0].config
+    assert config["width"] == config["clock"]["idle"] == 1_500_000_000
 
 
 def restarted(names: list[str | None], overlap: int, at_once: int) -> list[int]:
     """Results of windows over a route whose producer is started again for each name."""
     reader = Graph()
     seen = list[int]()
-    reader.window(IN, width=10, aggregate=count()).observe(seen.append)
+    reader.window(IN, width="10ns", aggregate=count()).observe(seen.append)
     inlet = reader.links.inlet(IN)
     begin = 0
     for name in names:
@@ -500,7 +509,7 @@ def test_windows_go_on_when_a_producer_without_a_name_starts_again(at_once: int)
 def test_a_producer_without_a_name_that_speaks_again_counts_again() -> None:
     reader = Graph()
     seen = list[int]()
-    reader.window(IN, width=10, aggregate=count()).observe(seen.append)
+    reader.window(IN, width="10ns", aggregate=count()).observe(seen.append)
     inlet = reader.links.inlet(IN)
     producers = [Graph(), Graph()]
     taps = [producer.links.tap(IN) for producer in producers]

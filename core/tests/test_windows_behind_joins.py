@@ -25,7 +25,7 @@ def publish(graph: Graph, inputs: Iterable[Input]) -> None:
 
 def counted(pipeline: Pipeline[Any], counts: list[int], **options: Any) -> Operator:
     """Count the values of all keys in windows of 100 ns."""
-    windows = pipeline.window(width=100, aggregate=count(), partition_by=lambda _: "all", **options)
+    windows = pipeline.window(width="100ns", aggregate=count(), partition_by=lambda _: "all", **options)
     return windows.observe(counts.append)
 
 
@@ -52,7 +52,7 @@ def test_a_window_goes_on_after_a_pair_that_arrived_in_the_other_order(between: 
     graph = Graph()
     counts: list[int] = []
     graph.publish(THIRD, 0)
-    operator = counted(between(graph.pipe(LEFT).interval_join(RIGHT, 5)), counts)
+    operator = counted(between(graph.pipe(LEFT).interval_join(RIGHT, "5ns")), counts)
     publish(graph, pairs(range(51)))
     assert counts == [10] * 5
     assert operator.describe().dropped == {}
@@ -64,7 +64,7 @@ def test_a_window_goes_on_after_a_pair_that_arrived_in_the_other_order(between: 
 def test_a_window_with_its_own_event_time_does_not_use_the_watermark_of_the_join(event_time: Any) -> None:
     graph = Graph()
     counts: list[int] = []
-    counted(graph.pipe(LEFT).interval_join(RIGHT, 5), counts, event_time=event_time)
+    counted(graph.pipe(LEFT).interval_join(RIGHT, "5ns"), counts, event_time=event_time)
     publish(graph, pairs(range(51)))
     assert counts == [10] * 5
 
@@ -72,8 +72,8 @@ def test_a_window_with_its_own_event_time_does_not_use_the_watermark_of_the_join
 def test_sessions_behind_an_interval_join_end() -> None:
     graph = Graph()
     counts: list[int] = []
-    joined = graph.pipe(LEFT).interval_join(RIGHT, 5)
-    joined.window(gap=50, aggregate=count(), partition_by=lambda _: "all").observe(counts.append)
+    joined = graph.pipe(LEFT).interval_join(RIGHT, "5ns")
+    joined.window(gap="50ns", aggregate=count(), partition_by=lambda _: "all").observe(counts.append)
     publish(graph, pairs([1, 2, 3, 20, 21, 40]))
     assert counts == [3, 2]
 
@@ -84,7 +84,7 @@ def test_windows_behind_an_interval_join_are_the_same_whichever_input_is_ahead(
 ) -> None:
     graph = Graph()
     counts: list[int] = []
-    operator = counted(graph.pipe(LEFT).interval_join(RIGHT, 40), counts)
+    operator = counted(graph.pipe(LEFT).interval_join(RIGHT, "40ns"), counts)
     inputs: list[Input] = [(LEFT, 10 * number + 1, str(number)) for number in range(30)]
     inputs += [(RIGHT, 10 * number + (2 if number % 2 else 32), str(number)) for number in range(30)]
     publish(graph, sorted(inputs, key=lambda event: (event[0] != ahead, event[1])))
@@ -96,7 +96,7 @@ def test_windows_behind_an_interval_join_are_the_same_whichever_input_is_ahead(
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_pair_has_the_later_of_its_times(order: int) -> None:
     graph = Graph()
-    graph.pipe(LEFT).interval_join(RIGHT, 5, max).into(THIRD)
+    graph.pipe(LEFT).interval_join(RIGHT, "5ns", max).into(THIRD)
     publish(graph, [(LEFT, 1, "key"), (RIGHT, 4, "key")][::order])
     pair = graph.latest(THIRD)
     assert pair is not None
@@ -106,7 +106,7 @@ def test_a_pair_has_the_later_of_its_times(order: int) -> None:
 def test_runs_of_events_give_the_same_windows_behind_an_interval_join() -> None:
     graph = Graph()
     counts: list[int] = []
-    counted(graph.pipe(LEFT).interval_join(RIGHT, 5), counts)
+    counted(graph.pipe(LEFT).interval_join(RIGHT, "5ns"), counts)
     times = list(range(1, 511, 10))
     for source in (RIGHT, LEFT):
         graph.publish_many(source, times, times=times, keys=[str(time) for time in times])
@@ -116,7 +116,7 @@ def test_runs_of_events_give_the_same_windows_behind_an_interval_join() -> None:
 def test_the_watermark_route_of_a_join_closes_the_windows_behind_it() -> None:
     graph = Graph()
     counts: list[int] = []
-    counted(graph.pipe(LEFT).interval_join(RIGHT, 5, watermark=MARKS), counts)
+    counted(graph.pipe(LEFT).interval_join(RIGHT, "5ns", watermark=MARKS), counts)
     publish(graph, pairs(range(20)))
     assert counts == []
     graph.publish(MARKS, 100)
@@ -127,7 +127,7 @@ def test_a_window_with_idle_goes_on_when_the_watermark_of_the_join_stands_still(
     clock = ManualClock()
     graph = Graph(clock=clock)
     counts: list[int] = []
-    counted(graph.pipe(LEFT).interval_join(RIGHT, 1000, unsafe_cross=True), counts, idle=1.0)
+    counted(graph.pipe(LEFT).interval_join(RIGHT, "1us", unsafe_cross=True), counts, idle=1.0)
     publish(graph, [(RIGHT, 1, ""), (LEFT, 2, ""), (LEFT, 150, "")])
     assert counts == []
     clock.advance(2.0)
@@ -138,7 +138,7 @@ def test_a_window_with_idle_goes_on_when_the_watermark_of_the_join_stands_still(
 def test_a_join_behind_a_join_forgets_old_pairs_and_passes_its_watermark_on() -> None:
     graph = Graph()
     counts: list[int] = []
-    operator = counted(graph.pipe(LEFT).interval_join(RIGHT, 5).interval_join(THIRD, 5), counts)
+    operator = counted(graph.pipe(LEFT).interval_join(RIGHT, "5ns").interval_join(THIRD, "5ns"), counts)
     for number in range(51):
         publish(graph, [*pairs([number]), (THIRD, 10 * number + 3, str(number))])
     assert counts == [10] * 5
@@ -148,10 +148,10 @@ def test_a_join_behind_a_join_forgets_old_pairs_and_passes_its_watermark_on() ->
 def test_a_window_behind_a_join_goes_on_from_a_checkpoint() -> None:
     counts: list[int] = []
     first = Graph()
-    before = counted(first.pipe(LEFT).interval_join(RIGHT, 5), counts)
+    before = counted(first.pipe(LEFT).interval_join(RIGHT, "5ns"), counts)
     publish(first, pairs(range(25)))
     second = Graph()
-    counted(second.pipe(LEFT).interval_join(RIGHT, 5), counts).restore(before.checkpoint())
+    counted(second.pipe(LEFT).interval_join(RIGHT, "5ns"), counts).restore(before.checkpoint())
     publish(second, pairs(range(25, 51)))
     assert counts == [10] * 5
 
@@ -204,7 +204,7 @@ def test_a_window_behind_a_switch_does_not_wait_for_the_route_that_was_selected_
 def test_a_window_behind_a_window_does_not_wait_for_the_cause_of_one_result() -> None:
     graph = Graph()
     counts: list[int] = []
-    counted(graph.pipe(LEFT).join_latest(RIGHT).window(width=10, aggregate=count()), counts)
+    counted(graph.pipe(LEFT).join_latest(RIGHT).window(width="10ns", aggregate=count()), counts)
     publish(graph, [(LEFT, 1, ""), (RIGHT, 2, "")])
     publish(graph, [(LEFT, time, "") for time in range(11, 531, 10)])
     assert counts == [10] * 5

@@ -8,9 +8,7 @@ pose = route("imu-1", "motion", "pose", schema=Schema.str())
 MS = 1_000_000
 
 graph = Graph()
-near = graph.pipe(accel).interval_join(
-    gyro, 5 * MS, lambda a, g: f"accel {a} with gyro {g}", disorder=50 * MS
-)
+near = graph.pipe(accel).interval_join(gyro, "5ms", lambda a, g: f"accel {a} with gyro {g}", disorder="50ms")
 near.into(pose)
 graph.observe(pose, lambda event: print(event.value, "- causes:", len(event.parents)))
 

@@ -6,7 +6,7 @@ from meshfold.core import Graph, ManualClock, Schema, WiringError, route
 
 clock = ManualClock()
 graph = Graph(clock=clock)
-noise = graph.flow.ephemeral("dice-1", "noise", "roll", schema=Schema.int(), ttl_s=60, seed=7)
+noise = graph.flow.ephemeral("dice-1", "noise", "roll", schema=Schema.int(), ttl=60, seed=7)
 kept = route("dice-1", "noise", "kept", schema=Schema.int())
 
 source = random.Random(noise.seed)

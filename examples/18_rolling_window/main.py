@@ -9,7 +9,7 @@ late = route("press-2", "load", "late", schema=Schema.float("kN"))
 S = 1_000_000_000
 
 graph = Graph()
-graph.pipe(load).window(width=10 * S, aggregate=mean(), disorder=0, grace=10 * S, late=late).into(average)
+graph.pipe(load).window(width="10s", aggregate=mean(), disorder="0s", grace="10s", late=late).into(average)
 graph.observe(average, lambda event: print("average", event.value))
 graph.observe(late, lambda event: print("too late", event.value))
 

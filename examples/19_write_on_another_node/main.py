@@ -20,7 +20,7 @@ with Node.open("lamp-3") as lamp:
         except GrantDenied as error:
             print("refused:", error.action, "on", error.route)
 
-    command = f"meshfold grant issue panel {brightness.request.address} --action WRITE_REQUEST"
+    command = "meshfold grant issue panel lamp-3/light/brightness --action calls"
     subprocess.run(command.split(), check=True, capture_output=True)
 
     with Node.open("panel") as panel:

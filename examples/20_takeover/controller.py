@@ -12,7 +12,6 @@ from meshfold.mesh import Node
 load = route("press-1", "hydraulics", "load", schema=Schema.float("kN"))
 average = route("line-7", "hydraulics", "average", schema=Schema.float("kN"))
 overload = route("line-7", "hydraulics", "overload", schema=Schema.int("s"))
-S = 1_000_000_000
 
 
 async def publish_while_leading(node: Node, averages: deque[Event[float]]) -> None:
@@ -33,7 +32,7 @@ async def main(name: str) -> None:
         # Both controllers compute all averages, so either can take over. The standby keeps the latest thousand.
         averages: deque[Event[float]] = deque(maxlen=1000)
         node.graph.observe(average, averages.append)
-        node.graph.pipe(load).window(width=S, aggregate=mean()).into(average)
+        node.graph.pipe(load).window(width="1s", aggregate=mean()).into(average)
         for bridge in (node.share(overload), node.read(overload), node.read(load)):
             await bridge.ready(60)
         print("ready", flush=True)

@@ -16,7 +16,7 @@ def start(name: str) -> subprocess.Popen[bytes]:
     """Grant a controller the routes of the line, and start it. On this mesh every node may lead elections."""
     with Node.open(name):
         pass
-    command = f"meshfold grant issue {name} line-7/> --action OWN --action META_READ --action PAYLOAD_OPEN"
+    command = f"meshfold grant issue {name} line-7/> --action publishes"
     subprocess.run(command.split(), check=True, capture_output=True)
     return subprocess.Popen([sys.executable, f"{sys.path[0]}/controller.py", name], stdout=subprocess.PIPE)
 

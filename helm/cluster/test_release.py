@@ -31,9 +31,13 @@ PREVIOUS_IMAGE = "meshfold-test/node:previous"
 VALUES: dict[str, Any] = {
     "voters": {"replicas": 3},
     "workers": [
-        {"name": "source", "app": "numbers_app:publish", "owns": ["line"], "strategy": {"type": "Recreate"}},
+        {"name": "source", "app": "numbers_app:publish", "strategy": {"type": "Recreate"}},
         {"name": "sink", "app": "numbers_app:count"},
     ],
+    "rules": {
+        "roles": {"source": {"publishes": ["line/>"]}, "sink": {"reads": ["line/test/number"]}},
+        "nodes": {"source": ["source-*"], "sink": ["sink-*"]},
+    },
     "workerDefaults": {"replicas": 1, "env": [{"name": "PYTHONPATH", "value": "/app"}]},
     "extraVolumes": [{"name": "app", "configMap": {"name": "app"}}],
     "extraVolumeMounts": [{"name": "app", "mountPath": "/app"}],
@@ -143,6 +147,11 @@ def test_the_first_install_has_three_voters_and_two_kinds_of_workers() -> None:
     missing = flowing()["missing"]
     rows = eventually(lambda: meshfold("audit", "flow"))["routes"]
     assert missing <= sum(sum(row["dropped"].values()) for row in rows), rows
+
+
+def test_an_app_cannot_read_its_join_token() -> None:
+    listing = run("kubectl", "exec", "deployment/demo-meshfold-sink", "--", "ls", "/etc/meshfold")
+    assert "meshfold.toml" in listing and "join" not in listing
 
 
 def test_a_rolling_restart_of_the_voters_loses_nothing() -> None:

@@ -41,6 +41,9 @@ mesh:
     # -- Key of the passphrase in that secret.
     passphraseKey: passphrase
 
+# -- Who may do what: the tables of `rules.toml`, or its text from `--set-file rules=rules.toml`. Workers of the kind `web` are the nodes `web-*`. Without a role, a node may only publish under its own name.
+rules: {}
+
 broker:
   # -- URL of your NATS server, or several URLs separated by commas. Empty: the chart installs NATS.
   url: ""
@@ -91,7 +94,7 @@ nats:
 voters:
   # -- Number of voters: 1, 3, 5 or 7. With 3 or more, the mesh survives the loss of any pod, Kubernetes node or volume.
   replicas: 1
-  # -- App that the voters run: `sampler`, `reader`, or `package.module:function`.
+  # -- App that the voters run: `sampler` or `reader`. Your own could read every key of the mesh there, so run it as a worker.
   app: ""
   # -- Routes that the voters read from the mesh.
   read: []
@@ -130,8 +133,6 @@ workerDefaults:
   app: reader
   # -- Routes that the workers read from the mesh.
   read: []
-  # -- Owners of the routes that the workers may publish, besides their own names. `kiln` allows `kiln/...`.
-  owns: []
   # -- Values that replace those of `image`, for an image with your app.
   image: {}
   # -- Environment variables of the workers.

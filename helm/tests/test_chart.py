@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import subprocess
 import tomllib
 from pathlib import Path
@@ -22,7 +23,6 @@ FULL: dict[str, Any] = {
         {"name": "workers", "read": ["edge/host/memory", "edge/host/cpu"], "autoscaling": {"enabled": True}},
         {
             "name": "web",
-            "owns": ["kiln"],
             "image": {"repository": "web"},
             "service": {"ports": [{"port": 8000}]},
         },
@@ -121,6 +121,34 @@ def test_only_the_controller_has_an_api_token(chart: Chart) -> None:
         for container in (*spec.get("initContainers", []), *spec["containers"]):
             mounts = {mount["name"] for mount in container.get("volumeMounts", [])}
             assert ("api" in mounts) == (container["name"] in ("prepare", "control")), where
+
+
+def test_the_container_of_an_app_has_no_join_token(chart: Chart) -> None:
+    spec = pods(chart.render(FULL))["Deployment", f"{RELEASE}-meshfold-web"]
+    (join,) = spec["initContainers"]
+    (app,) = spec["containers"]
+    assert "join" in {mount["name"] for mount in join["volumeMounts"]}
+    assert "join" not in {mount["name"] for mount in app["volumeMounts"]}
+    assert join["image"].startswith("registry.example/meshfold@") and join["image"] != app["image"]
+
+
+def test_the_rules_are_given_as_tables_or_as_the_text_of_their_file(chart: Chart) -> None:
+    from meshfold.mesh.rules import parse_rules
+
+    def rendered(rules: object) -> str:
+        secret = chart.render({"rules": rules})["Secret", f"{RELEASE}-meshfold-mesh"]
+        return str(json.loads(base64.b64decode(secret["data"]["plan"])).get("rules", ""))
+
+    tables = {
+        "roles": {"web": {"publishes": ["{self}/kiln/*", "kiln/>"], "store": "2GB", "admin": False}},
+        "nodes": {"web": ["web-*"]},
+        "checks": [{"role": "web", "cannot": {"read": "*/kiln/reading"}}],
+    }
+    text = rendered(tables)
+    assert tomllib.loads(text) == tables
+    assert [role.name for role in parse_rules(text).roles] == ["web"]
+    assert rendered(f"# in Git\n{text}") == f"# in Git\n{text}"
+    assert rendered({}) == ""
 
 
 def test_a_node_that_waits_for_its_server_is_not_restarted(chart: Chart) -> None:
@@ -226,7 +254,8 @@ def test_the_controller_creates_the_token_that_each_worker_mounts(chart: Chart) 
     objects = chart.render(FULL)
     raw = base64.b64decode(objects["Secret", f"{RELEASE}-meshfold-mesh"]["data"]["plan"])
     plan = msgspec.json.decode(raw, type=Plan)
-    for name, key in (("web", "token.web.kiln"), ("workers", "token.workers")):
+    for name in ("web", "workers"):
+        key = f"token.{name}"
         spec = objects["Deployment", f"{RELEASE}-meshfold-{name}"]["spec"]
         (join,) = (one for one in spec["template"]["spec"]["volumes"] if one["name"] == "join")
         assert join["secret"]["items"] == [{"key": key, "path": "token"}]

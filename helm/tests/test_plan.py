@@ -20,7 +20,15 @@ def test_no_voter_is_removed_before_every_pod_has_reported() -> None:
 
 def test_a_silent_member_is_kept_while_it_may_be_a_pod_that_is_cut_off() -> None:
     living = RecordedMember(
-        "web-1", "1", [], alive=True, retired=False, voter=False, incarnation=None, not_after_ms=0
+        "web-1",
+        "1",
+        [],
+        alive=True,
+        retired=False,
+        dormant=False,
+        voter=False,
+        incarnation=None,
+        not_after_ms=0,
     )
     members = [living, structs.replace(living, id="2", alive=False)]
     assert gone_members(members, pods=2) == set()
@@ -33,7 +41,7 @@ def test_a_kind_does_not_claim_the_members_of_a_kind_with_a_longer_name() -> Non
 
 
 def test_a_token_is_due_after_half_of_its_time_or_uses() -> None:
-    token = InviteRow("1", "mesh", "", "web", [], 30 * DAY_MS, "open", uses=1000, owners=[], used=499)
+    token = InviteRow("1", "mesh", "", "web", [], 30 * DAY_MS, "open", uses=1000, used=499)
     assert not is_due(token, 14 * DAY_MS)
     assert is_due(token, 16 * DAY_MS)
     assert is_due(structs.replace(token, used=500), 0)

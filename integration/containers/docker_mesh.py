@@ -162,7 +162,7 @@ class ContainerMesh:
             volumes[source] = {"bind": target, "mode": mode}
         self.client.containers.run(
             self.image.name,
-            [*service["command"], "--key-file", f"{STATE}/root.key"],
+            [*service["command"], "--open", "--key-file", f"{STATE}/root.key"],
             remove=True,
             network_mode=service["network_mode"],
             volumes=volumes,

@@ -1,5 +1,5 @@
 """The fixtures that run a mesh."""
 
-from mesh_fixtures import mesh, relay, three
+from mesh_fixtures import mesh, patient_starts, relay, three
 
-__all__ = ("mesh", "relay", "three")
+__all__ = ("mesh", "patient_starts", "relay", "three")

@@ -291,7 +291,7 @@ def capability(cursor: Cursor) -> dict[str, Any]:
     data = cursor.take(cursor.take(1)[0])
     at = 0
     caveats: list[Any] = []
-    forms = {1: ">I", 2: ">Q", 3: ">II", 4: ">Q"}
+    forms = {1: ">I", 2: ">Q", 4: ">Q", 5: ">Q"}
     while at < len(data):
         need(data[at] in forms and at + 1 < len(data), "ext")
         form = forms[data[at]]
@@ -299,7 +299,6 @@ def capability(cursor: Cursor) -> dict[str, Any]:
         need(len(value) == data[at + 1] == struct.calcsize(form), "ext")
         need(not caveats or data[at] > caveats[-1][0], "ext")
         caveats.append((data[at], struct.unpack(form, value)))
-        need(data[at] != 3 or caveats[-1][1][0] <= caveats[-1][1][1], "ext")
         at += 2 + len(value)
     return {"actions": actions, "pattern": pattern, "caveats": caveats}
 

@@ -47,10 +47,8 @@ def any_caveats(rng: random.Random, above: tuple[Caveat, ...]) -> tuple[Caveat, 
         if kind in known and rng.random() < 0.9:
             values = tuple(max(0, value + rng.choice((-1, 0, 0, 1))) for value in known[kind].values)
         elif rng.random() < 0.3:
-            values = tuple(sorted(rng.randrange(8) for _ in range(2 if kind is CaveatKind.EPOCHS else 1)))
+            values = (rng.randrange(8),)
         else:
-            continue
-        if len(values) == 2 and values[0] > values[1]:
             continue
         found.append(Caveat(kind, values))
     return tuple(found)
@@ -65,17 +63,14 @@ def any_below(rng: random.Random, parent: Capability | None) -> Capability:
     return Capability(Action(bits), pattern, any_caveats(rng, parent.caveats if parent else ()))
 
 
-def allows(capability: Capability, action: int, address: tuple[str, ...], rate: int, epoch: int) -> bool:
+def allows(capability: Capability, action: int, address: tuple[str, ...], rate: int, at_ms: int) -> bool:
     """Return whether a single use is allowed, checking one caveat after the other."""
     if not capability.actions & action or not names(capability.pattern, address):
         return False
     for caveat in capability.caveats:
-        if caveat.kind is CaveatKind.EPOCHS:
-            if not caveat.values[0] <= epoch <= caveat.values[1]:
-                return False
-        elif caveat.kind is CaveatKind.SINCE_MS:
-            # The later a caveat begins, the less it allows: the epoch stands for the time here.
-            if epoch < caveat.limit:
+        if caveat.kind is CaveatKind.SINCE_MS:
+            # The later a caveat begins, the less it allows.
+            if at_ms < caveat.limit:
                 return False
         elif rate > caveat.limit:
             return False

@@ -133,7 +133,8 @@ def test_damaged_windows_count_as_an_unclean_stop() -> None:
 class Lives:
     """The incarnations of a node."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, may_restore: bool = False) -> None:
+        self.may_restore = may_restore
         self.mesh = Mesh()
         self.keys = self.mesh.edge.keys
         self.book = StartBook()
@@ -144,7 +145,8 @@ class Lives:
             self.keys, CLUSTER, name.ljust(8, b"-"), after.ljust(8, b"\0"), at_ms << 16
         )
         noted_ms = at_ms if noted_ms is None else noted_ms
-        self.book.note(StartRecord.parse(record.raw, cluster=CLUSTER), noted_ms)
+        parsed = StartRecord.parse(record.raw, cluster=CLUSTER)
+        self.book.note(parsed, noted_ms, wall_ms=noted_ms, may_restore=self.may_restore)
         return record
 
     def reason(self, name: bytes, at_ms: int, now_ms: int | None = None) -> str:
@@ -202,7 +204,7 @@ def test_two_starts_after_one_life_fence_both_until_an_operator_decides() -> Non
     assert lives.keys.tag in lives.book.fenced
     for name in (b"two", b"copy"):
         assert lives.reason(name, NOW_MS + 3000) == "incarnation"
-    assert lives.book.rival(lives.keys.tag, b"two-----") == b"copy----"
+    assert lives.book.rivals(lives.keys.tag, b"two-----") == [b"copy----"]
     lives.book.decide(((lives.keys.tag, b"copy----"),))
     assert lives.reason(b"copy", NOW_MS + 3000) == "incarnation"
     assert lives.reason(b"two", NOW_MS + 3000) == ""
@@ -222,7 +224,7 @@ def test_a_copy_that_began_in_the_place_of_the_life_decided_for_is_refused() -> 
     lives.start(b"one", b"", NOW_MS)
     lives.start(b"copy", b"one-----", NOW_MS + 1000)
     assert lives.reason(b"one", NOW_MS + 1001) == "incarnation"
-    assert lives.book.rival(lives.keys.tag, b"one-----") == b"copy----"
+    assert lives.book.rivals(lives.keys.tag, b"one-----") == [b"copy----"]
     lives.book.decide(((lives.keys.tag, b"copy----"),))
     assert lives.reason(b"one", NOW_MS + 2000) == ""
     assert lives.reason(b"copy", NOW_MS + 2000) == "incarnation"
@@ -255,6 +257,44 @@ def test_a_plain_restart_is_never_fenced_however_often() -> None:
 
 
 DAY_MS = 86_400_000
+
+
+def restored(at_ms: int) -> Lives:
+    """A node whose image was taken after its first life, and is heard a day after its third began."""
+    lives = Lives(may_restore=True)
+    lives.start(b"one", b"", NOW_MS)
+    lives.start(b"two", b"one-----", NOW_MS + 1000)
+    lives.start(b"three", b"two-----", NOW_MS + 2000)
+    lives.start(b"image", b"one-----", at_ms, noted_ms=NOW_MS + DAY_MS)
+    return lives
+
+
+@pytest.mark.parametrize("at_ms", [NOW_MS + DAY_MS, NOW_MS + 1], ids=["right clock", "boot in 1970"])
+def test_a_restored_image_replaces_a_life_that_stays_silent(at_ms: int) -> None:
+    lives = restored(at_ms)
+    later_ms = NOW_MS + 2 * DAY_MS
+    assert lives.reason(b"image", later_ms) == ""
+    assert lives.reason(b"three", NOW_MS + 3000, later_ms) == "incarnation", "a recorded frame"
+    lives.start(b"again", b"one-----", later_ms + 1000)
+    assert lives.reason(b"again", later_ms + 2000) == ""
+    assert lives.book.fenced == {}
+
+
+@pytest.mark.covers("HK10")
+@pytest.mark.parametrize("winner", [0, 1])
+@pytest.mark.parametrize("returning", [b"three---", b"four----"])
+def test_both_are_clones_if_the_replaced_life_is_heard_again(returning: bytes, winner: int) -> None:
+    lives = restored(NOW_MS + DAY_MS)
+    later_ms = NOW_MS + 2 * DAY_MS
+    lives.start(b"next", b"image---", later_ms - 1000)
+    if returning != b"three---":
+        lives.start(returning, b"three---", later_ms)
+    copies = (returning, b"next----")
+    assert [lives.reason(copy, later_ms + 1) for copy in copies] == ["incarnation"] * 2
+    assert lives.book.rivals(lives.keys.tag, copies[winner]) == [copies[1 - winner]]
+    lives.book.decide(((lives.keys.tag, copies[1 - winner]),))
+    assert lives.reason(copies[winner], later_ms + 2) == ""
+    assert lives.reason(copies[1 - winner], later_ms + 2) == "incarnation"
 
 
 @pytest.mark.parametrize("ahead_ms", [50_000, 2 * DAY_MS, 400 * DAY_MS])

@@ -50,7 +50,8 @@ def test_an_error_that_nobody_handles_fails_the_test(what: str) -> None:
         node.graph.publish(COUNTS, 1)
 
     async def test(mesh: SimulatedMesh) -> None:
-        await mesh.start(sensor_app, owners=["work"])
+        await mesh.apply('[roles.worker]\nruns = ["*"]\n[nodes]\nworker = ["sensor"]')
+        await mesh.start(sensor_app)
         await mesh.advance(3)
 
     with pytest.raises(MeshFailed, match=r"(?s)sensor: .*ValueError: broken") as raised:

@@ -70,7 +70,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a credential at {{ $labels.node }} expires within a week ({{ $labels.kind }})"
-          description: Run `meshfold renew` for an issuer, and `meshfold invite` for a join token. An identity is renewed when a voter answers.
+          description: Run `meshfold invite` for a join token. Issuers and identities are renewed when a majority of the voters runs.
       - alert: MeshfoldMemberSilent
         expr: meshfold_members{state="silent"} > 0
         for: 5m

@@ -88,11 +88,10 @@
 {{- end }}
 {{- end -}}
 
-{{/* Volume mounts of every node. Argument: $. */}}
+{{/* Volume mounts of every node. The join token is not among them. Argument: $. */}}
 {{- define "meshfold.mounts" -}}
 - {name: state, mountPath: /var/lib/meshfold}
 - {name: tmp, mountPath: /tmp}
-- {name: join, mountPath: /etc/meshfold/join}
 - {name: config, mountPath: /etc/meshfold/meshfold.toml, subPath: meshfold.toml, readOnly: true}
 {{- if not (has (include "meshfold.authMethod" .) (list "mesh" "none")) }}
 - {name: broker, mountPath: /etc/meshfold/broker, readOnly: true}
@@ -151,9 +150,30 @@
   securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
   volumeMounts:
     {{- include "meshfold.mounts" $ | nindent 4 }}
+    {{- /* A voter joins by itself, and runs no app of the user. Only workers have a name. */}}
+    {{- if not $part.name }}
+    - {name: join, mountPath: /etc/meshfold/join}
+    {{- end }}
 {{- with $.Values.extraContainers }}
 {{ toYaml . }}
 {{- end }}
+{{- end -}}
+
+{{/* Joins the mesh before a worker starts. It alone gets the token, so it runs the common image and none of the app's code. Argument: $. */}}
+{{- define "meshfold.joinContainer" -}}
+- name: join
+  {{- include "meshfold.image" (list $ dict) | nindent 2 }}
+  command: [env, --block-signal=TERM, python, -I, -m, meshfold.ops.deploy.kubernetes, join]
+  workingDir: /
+  env: {{- include "meshfold.env" (list $ dict) | nindent 4 }}
+  {{- with $.Values.extraEnvFrom }}
+  envFrom: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 512Mi}}
+  securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
+  volumeMounts:
+    {{- include "meshfold.mounts" $ | nindent 4 }}
+    - {name: join, mountPath: /etc/meshfold/join, readOnly: true}
 {{- end -}}
 
 {{/* The settings that all pods share. Argument: (list $ component). */}}

@@ -9,6 +9,11 @@
 {{- fail (printf "extraVolumes: %s is a hostPath volume, which the restricted Pod Security Standard does not allow: use another kind of volume, or set dev.enabled=true for experiments" .name) -}}
 {{- end -}}
 {{- end -}}
+{{- range .Values.extraVolumeMounts -}}
+{{- if eq .name "join" -}}
+{{- fail "extraVolumeMounts: the volume join has a join token, which no app may read: remove this mount" -}}
+{{- end -}}
+{{- end -}}
 {{- $env := .Values.extraEnv -}}
 {{- range $workers }}{{ $env = concat $env .env }}{{ end -}}
 {{- range $env -}}

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from enrolling import HOUR_MS, LOCK, Mesh
 from meshfold.core.errors import ClockSkew, ConfigError, FrameRejected, TransportTimeout
-from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
+from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock
 from meshfold.mesh.member.enrolment.join_client import join
 from meshfold.mesh.member.enrolment.join_server import REQUESTS_EACH_MAX, REQUESTS_MAX
 from meshfold.mesh.voter.credential_renewal import renew_grants
@@ -240,38 +240,17 @@ def test_a_passphrase_seals_and_a_short_one_or_two_locks_do_not() -> None:
         seal_secret(b"secret")
 
 
-def test_an_issuer_whose_time_ended_signs_nothing_that_holds_and_renewing_heals_it(tmp_path: Path) -> None:
-    now_ms = time.time_ns() // 1_000_000
-    long_ago = now_ms - 200 * 86_400_000
-    authority = AuthorityFolder.found(tmp_path / "a", bytes(16), LOCK, long_ago)
-    assert authority.due(now_ms)
-    assert authority.issuer.trust.issuers(now_ms) == {authority.issuer.certificate.root_pub}
-    authority.renew(LOCK, now_ms)
-    assert not authority.due(now_ms)
-    reopened = AuthorityFolder.open(tmp_path / "a")
-    assert reopened.issuer.certificate.identity_pub in reopened.issuer.trust.issuers(now_ms)
-    grant = reopened.issuer.issue_grant(
-        NodeKeys.generate().node_pub,
-        capabilities_for("edge-1"),
-        not_before_ms=now_ms,
-        not_after_ms=now_ms + 10 * 365 * 86_400_000,
-        policy_epoch=0,
-    )
-    grant.verify(cluster=bytes(16), roots=frozenset({reopened.issuer.trust.grant_root}), now_ms=now_ms)
-    assert grant.not_after_ms == reopened.issuer.delegation.not_after_ms
-
-
 def test_a_certificate_of_another_root_is_not_taken(tmp_path: Path) -> None:
     now_ms = time.time_ns() // 1_000_000
     one = AuthorityFolder.found(tmp_path / "a", bytes(16), LOCK, now_ms).issuer
     two = AuthorityFolder.found(tmp_path / "b", bytes(16), LOCK, now_ms).issuer
     with pytest.raises(FrameRejected, match="root"):
-        one.trust.with_certificates([two.certificate.raw], now_ms)
+        one.trust.with_certificates([two.certificate.raw])
     raw = bytearray(one.certificate.raw)
     for at in range(len(raw)):
         altered = bytes(raw[:at]) + bytes([raw[at] ^ 1]) + bytes(raw[at + 1 :])
         with pytest.raises(FrameRejected):
-            one.trust.with_certificates([altered], now_ms)
+            one.trust.with_certificates([altered])
 
 
 async def test_what_a_node_got_by_joining_is_given_again_before_it_ends_and_nothing_else_is(

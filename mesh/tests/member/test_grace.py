@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 from meshfold.core import Schema, route
-from meshfold.core.errors import ConfigError, GrantDenied, TransportTimeout
+from meshfold.core.errors import ConfigError, GrantDenied
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
@@ -68,14 +68,15 @@ async def test_restarts_and_a_clock_that_is_set_back_do_not_extend_the_period(
         return at_ms
 
     at_ms = last_heard(50)
-    async with mesh.node("edge"):
-        pass
+    async with mesh.node("edge") as edge:
+        await until(parts_of(edge).policy_sync.may_send)
     assert abs(int.from_bytes(path.read_bytes()[:8], "big") - at_ms) < 10_000
-    monkeypatch.setattr(credentials, "KEYS_WAIT_S", 0.3)
+    monkeypatch.setattr("meshfold.mesh.node.arrival.ALONE_S", 0.3)
     for minutes_ago in (61, -5):
         last_heard(minutes_ago)
-        with pytest.raises(TransportTimeout, match="no voter answered"):
-            await mesh.node("edge").__aenter__()
+        async with mesh.node("edge") as edge:
+            assert not parts_of(edge).policy_sync.may_send()
+            assert not parts_of(edge).sealing.keyring.held()
 
 
 async def test_a_route_with_a_shorter_period_waits_for_the_voter_while_others_go_on(mesh: LocalMesh) -> None:
@@ -151,10 +152,12 @@ async def test_credentials_that_met_a_full_disk_are_saved_later(
     async with founded(tmp_path, "hub") as machines, machines.operator() as operator:
         await machines.join("edge")
         edge = parts_of(machines.nodes["edge"])
+        first_grants = set(edge.me.grants)
         with monkeypatch.context() as full:
             full.setattr(type(edge.me.store), "save", Mock(side_effect=OSError("No space left on device")))
             await parts_of(operator).voter_client.ask(VOTER_GRACE, SetGrace(30 * 86_400), WAIT_S)
             await until(lambda: "cannot be saved" in str(edge.records.problems.lines()))
         edge.presence.credentials.refresh_soon()
         await until(lambda: "cannot be saved" not in str(edge.records.problems.lines()))
-        assert len(list((tmp_path / "edge").glob("*.grant"))) == len(edge.me.grants) > 1
+        saved = {bytes.fromhex(path.stem) for path in (tmp_path / "edge").glob("*.grant")}
+        assert saved == set(edge.me.grants) != first_grants

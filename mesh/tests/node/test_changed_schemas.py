@@ -9,6 +9,7 @@ import pytest
 from meshfold.core import Graph, Route, Schema, SchemaMismatch, WriteBinding, route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
+from owning import let_all_own
 
 Order: Any = make_dataclass("Order", [("amount", int)])
 Purchase: Any = make_dataclass("Purchase", [("amount", int)], namespace={"__doc__": "What was bought."})
@@ -307,7 +308,8 @@ async def allow_work(mesh: SimulatedMesh, name: str) -> None:
 
 async def upgrade_a_window(mesh: SimulatedMesh, change: Change, run: Any) -> tuple[Any, list[str]]:
     """Leave a value in a window, and start the new program with one more event."""
-    shop, worker, billing = await mesh.start("shop", "worker", "billing", owners=["shop"])
+    await let_all_own(mesh, "shop")
+    shop, worker, billing = await mesh.start("shop", "worker", "billing")
     await store(shop, orders(change.old), [change.old_value])
     await allow_work(mesh, "worker")
     run(worker, change.old)
@@ -351,7 +353,8 @@ async def test_events_between_partitions_are_converted(
         def build(graph: Graph) -> None:
             graph.pipe(orders(schema)).map(lambda order: f"{order.amount} in v{schema.version}").into(SEEN)
 
-        node = await simulated_mesh.start(name, owners=["shop"])
+        await let_all_own(simulated_mesh, "shop")
+        node = await simulated_mesh.start(name)
         await allow_work(simulated_mesh, name)
         node.partitioned("last", route=orders(schema), partitions=4, keep_bytes=2**20)(build)
         return node

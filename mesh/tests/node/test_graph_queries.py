@@ -71,7 +71,7 @@ async def test_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
 @pytest.mark.covers("M102")
 async def test_an_ephemeral_route_is_not_shared(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        noise = edge.graph.flow.ephemeral("edge", "noise", "a", schema=Schema.float(), ttl_s=60.0)
+        noise = edge.graph.flow.ephemeral("edge", "noise", "a", schema=Schema.float(), ttl=60.0)
         with pytest.raises(WiringError, match="private"):
             edge.share(noise.route)
 

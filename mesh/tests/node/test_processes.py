@@ -134,10 +134,10 @@ def test_a_user_without_a_home_runs_a_mesh_and_names_its_context(
         assert hub.name == "hub"
 
 
-async def test_a_voter_waits_for_its_server_and_any_node_as_long_as_it_is_told(mesh: LocalMesh) -> None:
+async def test_a_voter_waits_for_its_server_and_a_new_node_as_long_as_it_is_told(mesh: LocalMesh) -> None:
     assert mesh.server is not None and mesh.context is not None
     # Known here before the server is gone.
-    async with mesh.node("hub"), mesh.node("edge"):
+    async with mesh.node("hub"):
         pass
     port = mesh.server.port
     mesh.server.stop()
@@ -156,9 +156,9 @@ async def test_a_voter_waits_for_its_server_and_any_node_as_long_as_it_is_told(m
     await hub.__aexit__(None, None, None)
 
 
-async def test_node_run_waits_for_its_server_as_long_as_it_is_told(mesh: LocalMesh) -> None:
+async def test_node_run_of_a_new_node_waits_for_its_server_as_long_as_it_is_told(mesh: LocalMesh) -> None:
     assert mesh.server is not None and mesh.context is not None
-    async with mesh.node("hub"), mesh.node("edge"):
+    async with mesh.node("hub"):
         pass
     mesh.server.stop()
     run = (

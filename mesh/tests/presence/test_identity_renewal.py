@@ -23,6 +23,7 @@ from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant,
 from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold.mesh.transport.login import jwt_expiry_s
 from meshfold.mesh.voter.credential_renewal import Renewed
+from meshfold.mesh.voter.renewal_terms import FOR_EVER
 from meshfold.security import AT_ONCE, Grant, Identity
 from node_parts import control_of, parts_of
 from open_broker import wide_open
@@ -103,8 +104,8 @@ async def test_a_joined_nodes_identity_is_renewed_while_it_runs(mesh: LocalMesh,
             edge.graph.publish(SECRET, "still read")
             await until(lambda: guest.read(SECRET).counters["delivered"] == 1)
         assert read_identity(folder.path) == fresh
-        # The login that asks for another lives as long.
-        assert jwt_expiry_s((folder.path / "narrow.jwt").read_text()) == fresh.not_after_ms // 1000
+        # The login that asks for another has no end.
+        assert jwt_expiry_s((folder.path / "narrow.jwt").read_text()) is None
 
 
 async def let_grants_end(mesh: LocalMesh, hub: Node, folder: MemberFolder) -> str:
@@ -119,7 +120,7 @@ async def let_grants_end(mesh: LocalMesh, hub: Node, folder: MemberFolder) -> st
         policy_epoch=0,
     )
     await until(lambda: f"standing/{given.hash.hex()}" in log.state.values)
-    for name, value in (("grant", old.raw), ("standing", b"")):
+    for name, value in (("grant", old.raw), ("standing", FOR_EVER.encode())):
         await log.delete(f"{name}/{given.hash.hex()}")
         await log.put(f"{name}/{old.hash.hex()}", value)
     (folder.path / f"{given.hash.hex()}.grant").unlink()

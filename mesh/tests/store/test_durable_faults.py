@@ -318,24 +318,6 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
 
 
 @pytest.mark.slow
-@pytest.mark.simulated
-async def test_reading_across_a_key_rotation_names_the_grant_and_goes_on_with_it(mesh: LocalMesh) -> None:
-    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
-        shared = edge.share(COUNTS, contract="at_least_once")
-        parts = parts_of(edge)
-        await store(edge, shared, [1])
-        await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
-        await eventually(lambda: parts.sealing.keyring.epochs.vector((), parts.me.clock.now_ms())[0])
-        await store(edge, shared, [2])
-        async with mesh.node("reader") as reader:
-            seen = collect(reader)
-            with pytest.raises(GrantDenied, match="grant issue reader edge/line/counts --action REPLAY_READ"):
-                await reader.read(COUNTS, since="first").ready(WAIT_S)
-            await grant(mesh, operator, "reader", Action.REPLAY_READ)
-            await eventually(lambda: values(seen) == [1, 2])
-
-
-@pytest.mark.slow
 async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
     r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True)
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
@@ -346,7 +328,6 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
         assert epoch == 1
         await operator.query(KEY_SHRED, ShredKey(r.address, epoch=epoch), node="hub", timeout=WAIT_S)
         await store(edge, shared, [2])
-        await grant(mesh, operator, "reader", Action.REPLAY_READ, r)
         async with mesh.node("reader") as reader:
             seen = collect(reader, r)
             bridge = reader.read(r, since="first")

@@ -32,6 +32,7 @@ from meshfold.testing.broker import BrokerStore
 from meshfold.testing.programs import BrokerProgram
 from msgspec import json
 from node_parts import parts_of
+from owning import let_all_own
 from store_faults import MIB, confirmed
 from storing import BLOBS, COUNTS, collect, store, values
 
@@ -78,7 +79,8 @@ async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_i
     simulated_mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     mesh = simulated_mesh
-    edge, script = await mesh.start("edge", "script", owners=["edge"])
+    await let_all_own(mesh, "edge")
+    edge, script = await mesh.start("edge", "script")
     log = parts_of(edge).store.routes.log
 
     async def retention() -> Retention:

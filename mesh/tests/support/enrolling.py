@@ -97,11 +97,12 @@ class Mesh:
         invite.admissions.append(admission)
         self.invites.save(invite)
 
-    async def register(self, identity: Identity, grants: list[Grant]) -> None:
+    async def register(self, identity: Identity, grants: list[Grant]) -> list[Grant]:
         """Record a node."""
         if identity not in self.admitted:
             self.admitted.append(identity)
             self.grants += grants
+        return []
 
     def check_name(self, name: str, node_pub: bytes) -> None:
         """Every name is free here."""
@@ -116,7 +117,7 @@ class Mesh:
             mesh="plant",
             name=name,
             roles=("node",),
-            capabilities=capabilities_for(name),
+            capabilities=capabilities_for(name, is_open=True),
             url="nats://broker:4222",
             expires_ms=expires_ms or time.time_ns() // 1_000_000 + HOUR_MS,
             uses=uses,

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from meshfold.mesh.node.local import LocalMesh
 from voting import NAMES
+from waiting import WAIT_S
 
 
 def _running(request: pytest.FixtureRequest, voters: Sequence[str]) -> Iterator[LocalMesh]:
@@ -23,6 +24,15 @@ def _running(request: pytest.FixtureRequest, voters: Sequence[str]) -> Iterator[
     else:
         with LocalMesh(folder / "state", voters=voters) as running:
             yield running
+
+
+@pytest.fixture(autouse=True)
+def patient_starts(request: pytest.FixtureRequest) -> Iterator[None]:
+    """In real time, a busy machine must not make a node start without its mesh."""
+    with pytest.MonkeyPatch.context() as patch:
+        if "simulated_mesh" not in request.fixturenames and not request.node.get_closest_marker("simulated"):
+            patch.setattr("meshfold.mesh.node.arrival.ALONE_S", WAIT_S)
+        yield
 
 
 @pytest.fixture

@@ -14,7 +14,6 @@ NOBODY_ANSWERS = MeshState(
     problems=[],
     asked_ms=(0, 0),
     plaintext=[],
-    authority_dir=None,
     login_faults=(),
     voters=[],
     clock_offsets={},

@@ -33,7 +33,9 @@ class Machines(RunningNodes):
     def __init__(self, home: Path, voters: Sequence[str]) -> None:
         super().__init__()
         self.home = home
-        made = init_mesh(home / voters[0], LOCK, mesh="plant", voters=voters, url="nats://127.0.0.1:4222")
+        made = init_mesh(
+            home / voters[0], LOCK, mesh="plant", voters=voters, url="nats://127.0.0.1:4222", is_open=True
+        )
         for path in made.voter_folders:
             shutil.move(path, home / path.name)
         self.root = self.authority(voters[0]).root(LOCK)
@@ -57,7 +59,7 @@ class Machines(RunningNodes):
             mesh="plant",
             name=name,
             roles=("node",),
-            capabilities=capabilities_for(name),
+            capabilities=capabilities_for(name, is_open=True),
             url=self.server.url,
             expires_ms=time.time_ns() // 1_000_000 + 3_600_000,
         )

@@ -10,6 +10,7 @@ from meshfold.core import Graph, Route, Schema, route
 from meshfold.mesh import Node
 from meshfold.mesh.node.apps.runner import App
 from meshfold.testing import SimulatedMesh
+from owning import let_all_own
 
 NUMBERS = route("plant", "line", "numbers", schema=Schema.int())
 RESULTS = route("plant", "line", "results", schema=Schema.int())
@@ -42,7 +43,8 @@ class Plant:
 
     @classmethod
     async def start(cls, mesh: SimulatedMesh) -> Plant:
-        return cls(mesh, *await mesh.start("source", "reader", owners=["plant"]))
+        await let_all_own(mesh, "plant", work=True)
+        return cls(mesh, *await mesh.start("source", "reader"))
 
     def collect(self, r: Route[int]) -> list[int]:
         values = list[int]()
@@ -58,8 +60,7 @@ class Plant:
     async def workers(self, *declares: Declare) -> list[Node]:
         """Start the nodes w1, w2 and so on."""
         return [
-            await self.mesh.start((f"w{number}", _app(declare)), owners=["plant", "work"])
-            for number, declare in enumerate(declares, 1)
+            await self.mesh.start((f"w{number}", _app(declare))) for number, declare in enumerate(declares, 1)
         ]
 
     async def deploy(self, declare: Declare, worker: str = "w1") -> None:

@@ -16,7 +16,6 @@ from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.security import Capability, Grant
-from meshfold.security.caveat import Caveat, CaveatKind
 from node_parts import parts_of
 from waiting import WAIT_S
 
@@ -63,14 +62,13 @@ async def eventually(condition: Callable[[], object]) -> None:
 
 
 async def grant(mesh: LocalMesh, operator: Node, name: str, actions: Action, r: Route[Any] = COUNTS) -> Grant:
-    """Issue a grant. REPLAY_READ is for all epochs."""
+    """Issue a grant."""
     assert mesh.context is not None and mesh.context.authority_dir is not None
     mesh.node(name)
     now_ms = time.time_ns() // 1_000_000
-    caveats = (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),) if actions & Action.REPLAY_READ else ()
     issued = AuthorityFolder.open(mesh.context.authority_dir).issuer.issue_grant(
         identity_of(mesh.context, name).node_pub,
-        (Capability(actions, r.address, caveats),),
+        (Capability(actions, r.address),),
         not_before_ms=now_ms,
         not_after_ms=now_ms + 3_600_000,
         policy_epoch=parts_of(operator).trust.policy_epoch,

@@ -18,7 +18,7 @@ from brokers import OPEN, WAIT_S, NatsBroker, arrived
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core.errors import ConfigError, GrantDenied, TransportClosed
 from meshfold.core.ports import Message
-from meshfold.mesh.transport import Login, NatsTransport, tls_context
+from meshfold.mesh.transport import Login, NatsTransport, TlsFiles
 from meshfold.mesh.transport.broker import BrokerAccounts, EmbeddedServer, Permissions
 from meshfold.mesh.transport.connection import NatsConnection
 from plain_server import PlainServer, write_pair
@@ -353,14 +353,42 @@ async def test_tls_with_a_private_authority_connects_and_a_stranger_is_refused(t
     try:
         url = f"tls://127.0.0.1:{await server.port()}"
         good = NatsTransport(
-            url, name="n", login=Login(tls=tls_context(tmp_path / "authority.pem")), inbox_prefix="_MF.n"
+            url, name="n", login=Login(tls=TlsFiles(tmp_path / "authority.pem")), inbox_prefix="_MF.n"
         )
         await good.connect()
         assert good.server["tls_required"]
         await good.close()
-        for context in (tls_context(tmp_path / "stranger.pem"), tls_context()):
+        for context in (TlsFiles(tmp_path / "stranger.pem"), TlsFiles()):
             with pytest.raises(ConfigError, match="no fallback to plaintext"):
                 await NatsTransport(url, name="n", login=Login(tls=context), inbox_prefix="_MF.n").connect()
+    finally:
+        server.stop()
+
+
+async def test_a_reconnect_presents_the_certificate_that_is_on_the_disk_now(tmp_path: Path) -> None:
+    old, new = (write_pair(tmp_path, name) for name in ("old", "new"))
+    write_pair(tmp_path, "server", old)
+    write_pair(tmp_path, "client", old)
+    pair = f'cert_file: "{tmp_path}/server.pem", key_file: "{tmp_path}/server.key", verify: true'
+    files = TlsFiles(tmp_path / "old.pem", tmp_path / "client.pem", tmp_path / "client.key")
+    server = PlainServer(tmp_path / "first", f'tls {{ {pair}, ca_file: "{tmp_path}/old.pem" }}\n')
+    try:
+        port = await server.port()
+        client = NatsTransport(
+            f"tls://127.0.0.1:{port}", name="n", login=Login(tls=files), inbox_prefix="_MF.n"
+        )
+        await client.connect()
+        try:
+            first = files.context()
+            (tmp_path / "client.key").write_text("half written")
+            assert files.context() is first
+            write_pair(tmp_path, "client", new)
+            server.stop()
+            settings = f'tls {{ {pair}, ca_file: "{tmp_path}/new.pem" }}\n'
+            server = PlainServer(tmp_path / "second", settings, port)
+            await until(lambda: client.counters().get("reconnects"))
+        finally:
+            await client.close()
     finally:
         server.stop()
 
@@ -368,7 +396,7 @@ async def test_tls_with_a_private_authority_connects_and_a_stranger_is_refused(t
 async def test_tls_asked_of_a_plaintext_server_sends_no_login(tmp_path: Path) -> None:
     server = PlainServer(tmp_path / "plain", "authorization { user: u, password: p }\n")
     try:
-        login = Login(user="u", password="p", tls=tls_context())
+        login = Login(user="u", password="p", tls=TlsFiles())
         with pytest.raises(ConfigError, match="no TLS"):
             await NatsTransport(
                 f"tls://127.0.0.1:{await server.port()}", name="n", login=login, inbox_prefix="_MF.n"
@@ -458,7 +486,7 @@ async def test_a_certificate_that_ended_or_names_another_host_is_refused(
         transport = NatsTransport(
             f"tls://127.0.0.1:{await server.port()}",
             name="n",
-            login=Login(tls=tls_context(tmp_path / "authority.pem")),
+            login=Login(tls=TlsFiles(tmp_path / "authority.pem")),
             inbox_prefix="_MF.n",
         )
         with pytest.raises(ConfigError, match=because) as caught:

@@ -40,6 +40,7 @@ from meshfold.mesh.protocol.node_queries import (
     AskLatest,
 )
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
+from meshfold.mesh.voter.renewal_terms import FOR_EVER
 from meshfold.security import Capability, GrantBook, NodeKeys
 from node_parts import parts_of, services_of
 from raw_calls import raw_call
@@ -259,7 +260,7 @@ async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_p
         )
         admissions = services_of(hub).admissions
         assert admissions is not None
-        await admissions._grants.note_renewable((first, renewed))
+        await admissions._grants.note_renewable(dict.fromkeys((first, renewed), FOR_EVER))
         # One that an operator issued for a time stands by itself.
         parts_of(hub).trust.book.add(apart, now_ms)
         done = await command(mesh, "grant", "revoke", first.hash.hex())

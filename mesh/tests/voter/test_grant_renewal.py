@@ -13,6 +13,7 @@ from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.voter.credential_renewal import logged_grants, renew_grants
+from meshfold.mesh.voter.renewal_terms import FOR_EVER
 from meshfold.security import Grant
 from meshfold.security.grant_book import GRANTS_EACH_MAX
 from node_parts import control_of, parts_of
@@ -24,7 +25,7 @@ DAY_MS = DAY_S * 1000
 
 
 @pytest.mark.parametrize("grace_ms", [0, 30 * DAY_MS])
-async def test_each_renewal_ends_later_than_all_before_until_the_issuer_ends(
+async def test_each_renewal_ends_later_than_all_before(
     mesh: LocalMesh, tmp_path: Path, grace_ms: int
 ) -> None:
     async with mesh.node("hub"):
@@ -37,10 +38,8 @@ async def test_each_renewal_ends_later_than_all_before_until_the_issuer_ends(
         assert len(fresh) <= 1
         assert all(new.not_after_ms > old.not_after_ms for new in fresh for old in held)
         held += fresh
-    assert held[-1].not_after_ms == authority.issuer.delegation.not_after_ms
-    assert len(held) <= 5
-    # An issuer that has ended signs nothing for a node that was away.
-    assert renew_grants(authority, member.identity, held[:1], held[:1], start_ms + 91 * DAY_MS) == []
+    assert held[-1].not_after_ms > start_ms + 100 * DAY_MS
+    assert len(held) <= 7
 
 
 def grants_at(hub: Node, guest: Node) -> list[Grant]:
@@ -83,7 +82,7 @@ async def test_a_node_with_too_many_renewals_gets_a_later_one_and_loses_all_by_o
         for _ in range(GRANTS_EACH_MAX):
             copy = issuer.issue_grant(first.subject_pub, first.capabilities, not_after_ms=soon_ms)
             await log.put(f"grant/{copy.hash.hex()}", copy.raw)
-            await log.put(f"standing/{copy.hash.hex()}", b"")
+            await log.put(f"standing/{copy.hash.hex()}", FOR_EVER.encode())
         async with guest_of(folder) as guest:
             await parts_of(guest).presence.credentials._refresh(renew_login=False)
             shown_first = next(iter(parts_of(guest).me.grants.values()))

@@ -18,7 +18,7 @@ from mesh_states import NOBODY_ANSWERS
 from meshfold.core.errors import FrameRejected, GrantDenied, TransportTimeout
 from meshfold.core.ports import TransportEvent
 from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
-from meshfold.mesh.member.enrolment.authority_folder import LOGIN_S_MAX
+from meshfold.mesh.member.enrolment.authority_folder import LOGIN_S_MAX, RETIRED_KEPT
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
@@ -231,10 +231,10 @@ async def test_a_bearers_login_is_refused_by_the_server_and_by_whoever_is_sent_o
         kept = (folder.path / "login.jwt").read_text()
         for jwt, reason in ((bearer, "format"), (endless, "time"), (late, "time"), ("junk", "time")):
             with pytest.raises(FrameRejected) as caught:
-                folder.save((), folder.file.trust(), jwt)
+                folder.save_logins(jwt, (folder.path / "narrow.jwt").read_text(), 0, has_login=True)
             assert caught.value.reason == reason
             assert (folder.path / "login.jwt").read_text() == kept
-        check_login(kept)
+        check_login(kept, time.time())
         assert login_faults(kept) == []
         assert [fault.split()[0] for fault in login_faults(endless)] == ["has"]
         assert len(login_faults(bearer)) == 1
@@ -331,7 +331,9 @@ def test_a_retired_key_is_never_spared(mesh: LocalMesh) -> None:
     assert refused_by(authority, key) > now_s + 9
 
 
-def test_a_retired_key_is_named_until_its_identity_and_its_last_login_ended(mesh: LocalMesh) -> None:
+def test_a_retired_key_is_named_until_its_identity_has_ended_and_many_were_retired_after_it(
+    mesh: LocalMesh,
+) -> None:
     authority = authority_of(mesh)
     key, other = (Ed25519PrivateKey.generate().public_key().public_bytes_raw() for _ in range(2))
     now_s = int(time.time())
@@ -342,8 +344,10 @@ def test_a_retired_key_is_named_until_its_identity_and_its_last_login_ended(mesh
         assert refused_by(authority_of(mesh), key) > ends_s, "whenever it was issued"
     assert refused_by(authority, other) == 0, "the logins of a revoked grant end within a day"
     authority.revoke_logins(frozenset(), {}, ends_s + 1)
-    assert refused_by(authority, key) == 0
-    assert not authority_of(mesh).revokes_logins
+    assert refused_by(authority, key) > ends_s, "its narrow login has no end"
+    later = {number.to_bytes(32, "big"): ends_s + 1 for number in range(RETIRED_KEPT)}
+    authority.revoke_logins(frozenset(), {}, ends_s + 2, retired=later)
+    assert authority_of(mesh).retired == later
 
 
 def test_no_login_of_a_retired_key_is_dated_after_what_is_refused(mesh: LocalMesh) -> None:
@@ -351,10 +355,8 @@ def test_no_login_of_a_retired_key_is_dated_after_what_is_refused(mesh: LocalMes
     key, other = (Ed25519PrivateKey.generate().public_key().public_bytes_raw() for _ in range(2))
     now_s = int(time.time())
     authority.revoke_logins(frozenset(), {other: now_s + 5}, now_s, retired={key: now_s + 9})
-    for narrow in (False, True):
-        jwt = authority.mint_login(
-            key, name="gone", permissions=OPEN, expires_s=now_s + LOGIN_S_MAX, narrow=narrow
-        )
+    for expires_s in (now_s + LOGIN_S_MAX, None):
+        jwt = authority.mint_login(key, name="gone", permissions=OPEN, expires_s=expires_s)
         assert issued(jwt) <= refused_by(authority, key)
     jwt = authority.mint_login(other, name="left", permissions=OPEN, expires_s=now_s + LOGIN_S_MAX)
     assert issued(jwt) > refused_by(authority, other)

@@ -13,7 +13,6 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import (
     FrameRejected,
     KeyMissing,
-    NoQuorum,
     QueueFull,
     TransportTimeout,
     WiringError,
@@ -399,6 +398,7 @@ def mesh_store(hub: Node) -> Any:
     return control_of(hub).policy_store.tree.store
 
 
+@pytest.mark.simulated
 @pytest.mark.covers("HG14")
 async def test_without_a_voter_nothing_new_opens_and_after_the_grace_nothing_is_sent(
     mesh: LocalMesh,
@@ -413,14 +413,15 @@ async def test_without_a_voter_nothing_new_opens_and_after_the_grace_nothing_is_
         edge.graph.publish(FLOW, 1)
         await until(lambda: delivered(hub) == 1)
         keeper._heard_ms = parts_of(edge).me.clock.mono_ms() - GRACE_MS - 1000
-        with pytest.raises(NoQuorum, match="no voter"):
-            edge.share(VAULT)
-        with pytest.raises(NoQuorum):
-            edge.read(route("hub", "line", "x", schema=Schema.int()))
+        shared = await edge.share(VAULT).ready(WAIT_S)
         edge.graph.publish(FLOW, 2)
+        for node in (edge, hub, edge, hub):
+            await node.transport.barrier()
+        assert shared.state == "starting" and delivered(hub) == 1
         # The voter's next word, at most five seconds away, lets it go on: nothing was lost meanwhile.
         await until(lambda: delivered(hub) == 2)
         assert lost(hub) == {}
+        await until(lambda: shared.state == "ready")
 
 
 async def test_a_restarted_reader_takes_no_recorded_frame_again(mesh: LocalMesh) -> None:

@@ -24,7 +24,8 @@ async def test_members_have_their_papers_renewed_whoever_leads(tmp_path: Path) -
     async with founded(tmp_path, *NAMES) as machines:
         await machines.lead("hub-2")
         await machines.join("guest")
-        assert len(machines.control("hub-2").log.state.snapshot("standing/")) == 1
+        guest = parts_of(machines.nodes["guest"]).me.identity
+        assert len(machines.control("hub-2").renewal.renewable(guest.node_pub)) == 1
         await machines.stop("hub")
         for leader in NAMES[1:]:
             await machines.lead(leader)
@@ -73,10 +74,14 @@ async def test_revoked_logins_reach_a_restarted_server_from_another_voter(tmp_pa
         await machines.start("hub", "hub-3")
         async with asyncio.timeout(WAIT_S):
             while True:
-                with pytest.raises(MeshfoldError) as refused:
+                try:
                     await machines.start("guest")
-                if "takes no login" in str(refused.value):
-                    break
+                except MeshfoldError as error:
+                    if "takes no login" in str(error):
+                        break
+                else:
+                    # The server did not know yet, and has thrown it out during its start.
+                    await machines.stop("guest")
 
 
 def test_carried_folders_are_made_once_and_each_has_its_own_issuer(tmp_path: Path) -> None:

@@ -214,7 +214,7 @@ async def test_a_voter_signs_one_record_of_a_rank_and_the_next_goes_above_it(vot
     (third,) = set(NAMES) - {leader, other}
     await voters.stop(third)
     await voters.lead(leader)
-    made = await store.decide_clone(bytes(8), bytes(8))
+    made = await store.decide_clone(bytes(8), [bytes(8)])
     assert made.rank > next_record.rank
 
 

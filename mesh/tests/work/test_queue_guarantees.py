@@ -14,6 +14,7 @@ from meshfold.core.errors import EncodeError, LeaseExpired, WiringError
 from meshfold.mesh import Job, Node, QueueConsumer, not_before
 from meshfold.mesh.work.queues.settings import QueueSettings
 from meshfold.testing import SimulatedMesh
+from owning import let_all_own
 
 JOBS = route("shop", "mail", "jobs", schema=Schema.int())
 SENT = route("shop", "mail", "sent", schema=Schema.int())
@@ -23,7 +24,8 @@ SMALL = MailboxDescriptor(4, "mpmc_unique")
 
 async def start(mesh: SimulatedMesh, *names: str) -> list[Node]:
     """Start nodes that may run every queue."""
-    nodes = [await mesh.start(name, owners=["shop"]) for name in names]
+    await let_all_own(mesh, "shop")
+    nodes = [await mesh.start(name) for name in names]
     for name in names:
         await mesh.command(f"grant issue {name} 'state.internal.work.>' --action OWN")
     await mesh.advance(1)

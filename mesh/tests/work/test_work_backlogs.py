@@ -238,7 +238,7 @@ async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter(pl
 
     def build(graph: Graph) -> None:
         checked = graph.pipe(NUMBERS).map(lambda number: 1 // 0 if number in broken else number)
-        checked.window(width=2 * 10**9, aggregate=len).into(RESULTS)
+        checked.window(width="2s", aggregate=len).into(RESULTS)
 
     await plant.workers(singleton(build))
     await plant.store([1, 2])

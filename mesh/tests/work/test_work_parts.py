@@ -98,7 +98,7 @@ def test_placement_is_even_and_mostly_stays(nodes: int) -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_takeovers_at_any_moment_change_no_output(seed: int) -> None:
     def build(graph: Graph) -> None:
-        graph.pipe(NUMBERS).window(width=10, aggregate=mean()).into(MEANS)
+        graph.pipe(NUMBERS).window(width="10ns", aggregate=mean()).into(MEANS)
         graph.pipe(NUMBERS).start_with(7).scan(lambda total, one: total + one, 0).into(TOTALS)
 
     chance = random.Random(seed)

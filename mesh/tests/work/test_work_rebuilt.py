@@ -11,7 +11,7 @@ from meshfold.core import Action, Graph, MailboxDescriptor, Schema, route
 from meshfold.mesh.member.enrolment import RootLock
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.voter.rebuild import rebuild
-from meshfold.security import Capability, Caveat, CaveatKind
+from meshfold.security import Capability
 from separate_folders import LOCK, founded
 from storing import eventually, values
 from voting import WAIT_S
@@ -30,7 +30,7 @@ def add_up(graph: Graph) -> None:
 
 async def work_on(mesh: LocalMesh, name: str, number: int) -> tuple[list[int], list[int]]:
     """Let a new node run a singleton and a queue for one more number. Return all their outputs so far."""
-    mesh.grant(name, Capability(Action.REPLAY_READ, ">", (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),)))
+    mesh.grant(name, Capability(Action.REPLAY_READ, ">"))
     async with mesh.node("hub"), worker(mesh, name) as node, mesh.node("panel") as panel:
         node.share(NUMBERS, contract="at_least_once")
         await node.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S)
@@ -48,7 +48,7 @@ async def work_on(mesh: LocalMesh, name: str, number: int) -> tuple[list[int], l
 async def test_a_singleton_and_a_queue_continue_after_two_rebuilds(mesh: LocalMesh) -> None:
     assert mesh.context is not None
     lock = RootLock.file(mesh.state_dir / "root.key")
-    mesh.grant("panel", Capability(Action.REPLAY_READ, ">", (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),)))
+    mesh.grant("panel", Capability(Action.REPLAY_READ, ">"))
     await work_on(mesh, "a", 1)
     await asyncio.to_thread(rebuild, mesh.context, "hub", lock)
     await work_on(mesh, "b", 2)

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.context import Context
-from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.ops.cli.app import app
 from meshfold.ops.cli.issuer_context import issuing_context
 from meshfold.security.join import JoinToken
@@ -125,17 +124,6 @@ def test_what_was_left_unfinished_is_finished(tmp_path: Path) -> None:
     assert answer.exit_code == 0, answer.output
     assert Context.load(tmp_path / "mesh" / "context.json").cluster == cluster
     assert (tmp_path / "mesh" / "nats-server.conf").exists()
-
-
-def test_an_issuer_that_is_due_is_renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    CliRunner().invoke(app, init(tmp_path))
-    issuer = tmp_path / "mesh" / "authority"
-    until_ms = AuthorityFolder.open(issuer).issuer.certificate.not_after_ms
-    later_ns = (until_ms - 20 * 86_400_000) * 1_000_000
-    monkeypatch.setattr("meshfold.mesh.member.enrolment.init_mesh.time.time_ns", lambda: later_ns)
-    answer = CliRunner().invoke(app, init(tmp_path, "--if-missing"))
-    assert answer.exit_code == 0, answer.output
-    assert AuthorityFolder.open(issuer).issuer.certificate.not_after_ms > until_ms
 
 
 def invite(folder: Path, *options: str) -> list[str]:

@@ -7,9 +7,6 @@ import json
 from pathlib import Path
 
 import pytest
-from meshfold.core import Address
-from meshfold.core.model.registry import Action
-from meshfold.mesh.member.enrolment.join_client import join
 from meshfold.ops.cli.app import app
 from meshfold.security.join import JoinToken
 from node_parts import parts_of
@@ -23,16 +20,6 @@ async def invite(machines: Machines, *options: str) -> str:
     words = ["invite", *options, "--nats", machines.server.url, "--json", "--context", context]
     made = await asyncio.to_thread(CliRunner().invoke, app, words, catch_exceptions=False)
     return str(json.loads(made.stdout)["token"])
-
-
-async def test_a_node_owns_the_routes_of_the_owners_in_its_invite(tmp_path: Path) -> None:
-    async with founded(tmp_path, "hub") as machines:
-        await join(await invite(machines, "edge", "--owner", "kiln", "--owner", "press"), tmp_path / "edge")
-        await machines.start("edge")
-        book = parts_of(machines.nodes["hub"]).trust.book
-        tag = parts_of(machines.nodes["edge"]).me.identity.tag
-        for owner in ("edge", "kiln", "press", "other"):
-            assert book.decide(tag, Action.OWN, Address.of(owner, "oil", "bar")).allowed == (owner != "other")
 
 
 async def test_metrics_tell_when_the_issuer_and_the_first_fleet_expire(

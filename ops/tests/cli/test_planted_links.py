@@ -12,7 +12,6 @@ from meshfold.consensus import Fence
 from meshfold.core.errors import ConfigError, PackRefused, WiringError
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.base.folders import FolderLock, state_folder
-from meshfold.ops.cli.members import renew
 from meshfold.ops.cli.new import new_app
 from meshfold.ops.cli.voter_commands import rebuild
 from meshfold.ops.packs import Pack, build_pack
@@ -113,9 +112,7 @@ def test_a_new_app_is_not_written_through_a_link(sent: Path, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("name", ["marks.json", "server", "nodes/hub/audit.log"])
-@pytest.mark.parametrize(
-    "use", [state_folder, lambda path: FolderLock(path, "mesh").acquire(), renew, rebuild]
-)
+@pytest.mark.parametrize("use", [state_folder, lambda path: FolderLock(path, "mesh").acquire(), rebuild])
 def test_a_state_folder_with_a_link_that_leads_out_of_it_is_refused(
     sent: Path, precious: Path, name: str, use: Callable[[Path], object]
 ) -> None:

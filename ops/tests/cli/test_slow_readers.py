@@ -10,8 +10,8 @@ from lying import command
 from meshfold.core import Schema, route, sum_
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.problem import ProblemKind
-from meshfold.mesh.store import DurableLog
 from meshfold.mesh.store.entry_reader import EntryReader
+from meshfold.mesh.store.sealing_queue import SealingQueue
 from meshfold.mesh.store.sender import OutboxSender
 from node_parts import parts_of
 from reporting import found_at
@@ -21,6 +21,16 @@ from working import collect, worker
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 pytestmark = pytest.mark.slow
+
+
+def backdate_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Seal events as if they had waited in the outbox for 30 s."""
+    seal = SealingQueue.seal
+
+    def seal_earlier(queue: SealingQueue, most: int, stamp: int, *, as_draft: bool) -> int:
+        return seal(queue, most, stamp - (30_000 << 16), as_draft=as_draft)
+
+    monkeypatch.setattr(SealingQueue, "seal", seal_earlier)
 
 
 async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught_up(
@@ -55,9 +65,7 @@ async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
         hub.graph.observe(
             COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s)
         )
-        stamp = DurableLog.stamp
-        # As if the event had waited in the outbox for 30 s.
-        monkeypatch.setattr(DurableLog, "stamp", lambda *args: (now := stamp(*args)) and now - (30_000 << 16))
+        backdate_frames(monkeypatch)
         await store(edge, shared, [1])
         await until(lambda: ages)
     assert ages[0] >= 29
@@ -69,7 +77,6 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
     ages: list[float] = []
     reconnected = asyncio.Event()
     send = OutboxSender._send
-    stamp = DurableLog.stamp
 
     async def send_later(sender: OutboxSender) -> None:
         await reconnected.wait()
@@ -83,7 +90,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         hub.graph.observe(
             COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s)
         )
-        monkeypatch.setattr(DurableLog, "stamp", lambda *args: (now := stamp(*args)) and now - (30_000 << 16))
+        backdate_frames(monkeypatch)
         for number in range(3):
             edge.graph.publish(COUNTS, number)
             await shared.reached("queued", WAIT_S)
@@ -132,7 +139,7 @@ async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a:
         edge.share(LEVEL, contract="at_least_once")
         work = a.singleton("sums")(
-            lambda graph: graph.pipe(LEVEL).window(width=10, aggregate=sum_()).into(sums)
+            lambda graph: graph.pipe(LEVEL).window(width="10ns", aggregate=sum_()).into(sums)
         )
         await work.ready(WAIT_S)
         results = collect(edge, sums)

@@ -104,4 +104,4 @@ def test_an_app_of_the_working_directory_is_refused_while_everybody_may_write_th
 
 def test_child_processes_and_units_leave_the_working_directory_off_the_path(sent: Path) -> None:
     assert "-P" in NodeProcess("edge", sent, sent, sent, lambda _: None, {})._command
-    assert '"-P" "-m"' in node_unit(sent, "meshfold", ())
+    assert '"-P" "-m"' in node_unit("meshfold", "meshfold", sent, (), None).text

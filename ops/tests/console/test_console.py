@@ -84,6 +84,10 @@ async def test_a_console_link_works_once_and_nothing_works_without_it(mesh: Loca
             assert (await client.get("api/feeds/mesh", headers=wrong)).status_code == 401
             assert (await client.post("api/actions/revoke", headers=wrong)).status_code == 401
         assert (await client.post("api/login", headers=bearer(fresh))).status_code == 200
+        for foreign in ({"host": "rebound.example"}, {"host": "[::"}, {"origin": "http://127.0.0.1:1"}):
+            assert (await client.post("api/actions/revoke", headers=foreign)).status_code == 403
+        tunnel = {"host": "localhost:9000", "origin": "http://localhost:9000"}
+        assert (await client.get("", headers=tunnel)).status_code == 200
         assert (await client.get("%2e%2e/api.py")).status_code == 404
         assert "default-src 'self'" in (await client.get("")).headers["content-security-policy"]
 

@@ -35,7 +35,8 @@ from testing.tests.life.model.history import (
 from testing.tests.life.model.recovery import behind
 from testing.tests.life.model.violation import CATCH_UP_S, CLEAR_S
 from testing.tests.life.readers import head_office, office, visitor
-from testing.tests.life.records import LINE, READINGS, SETPOINT
+from testing.tests.life.records import READINGS
+from testing.tests.life.rules import plant_rules
 from testing.tests.life.sizes import measure
 from testing.tests.life.worker import Worker
 from testing.tests.life.world import CONTROL, Layout, World
@@ -75,8 +76,8 @@ class Plant:
         #: the software that a new node gets
         self.release = layout.release
         self.other_site: SimulatedMesh | None = None
-        #: the ids of the operator's grants to write the setpoint, by worker
-        self.write_grants: dict[str, str] = {}
+        self._barred_writers: set[str] = set()
+        self._applying = asyncio.Lock()
         self._switched_on: dict[str, None] = dict.fromkeys(self.voters)
         self._claimed: set[str] = set()
         self._names = 0
@@ -95,26 +96,27 @@ class Plant:
             OFFICE: partial(office, self.world),
             **dict.fromkeys(self.workers, self._worker),
         }
-        await self._join(apps, ("read", "lead"), owners=(LINE, "work"))
-        await self.issue_grants()
+        for name in self.workers:
+            self.note_right(name, "write", held=True)
+        await self._join(apps, ("read", "lead"))
         await self.add_gateways(layout.gateways)
         if SITE in layout.parts:
             await self._add_site()
         await self.recover()
 
-    async def _join(self, apps: dict[str, App], rights: Sequence[Right], owners: Sequence[str] = ()) -> None:
+    async def _join(self, apps: dict[str, App], rights: Sequence[Right]) -> None:
         for name in apps:
             self.world.releases[name] = self.release
             for right in rights:
                 self.note_right(name, right, held=True)
-        await self.mesh.start(*apps.items(), owners=owners)
+        await self.mesh.start(*apps.items())
         self._switched_on |= dict.fromkeys(apps)
 
     async def add_gateways(self, count: int) -> list[str]:
         names = [f"gw-{len(self.history.sensors) + number + 1}" for number in range(count)]
         for name in names:
             self.history.sensors[name] = Period(self.mesh.elapsed_s)
-        await self._join({name: self.gateway_app(name) for name in names}, ("publish",), owners=(LINE,))
+        await self._join({name: self.gateway_app(name) for name in names}, ("publish",))
         self.gateways += names
         return names
 
@@ -145,22 +147,19 @@ class Plant:
 
     # The operator
 
-    async def issue_grants(self) -> None:
-        """Issue the grants that nobody renews."""
-        layout = self.world.layout
-        for name in (OFFICE, *self.workers) if layout.replay_grants else ():
-            await self.mesh.command(
-                f"grant issue {name} '>' --action REPLAY_READ --caveat epochs=0..4294967295 --for 80d"
+    async def let_write(self, name: str, *, allowed: bool) -> None:
+        """Change the rules, so that a worker may write the setpoint, or may not."""
+        async with self._applying:
+            if allowed:
+                self.note_right(name, "write", held=True)
+                self._barred_writers.discard(name)
+            else:
+                self._barred_writers.add(name)
+            await self.mesh.apply(
+                plant_rules(worker for worker in self.workers if worker not in self._barred_writers)
             )
-        for name in self.workers if CONTROL in layout.parts else ():
-            await self.let_write(name)
-
-    async def let_write(self, name: str) -> None:
-        self.note_right(name, "write", held=True)
-        issued = await self.mesh.command(
-            f"grant issue {name} {SETPOINT.request.address} --action WRITE_REQUEST --for 80d --json"
-        )
-        self.write_grants[name] = issued.json["id"]
+            if not allowed:
+                self.note_right(name, "write", held=False)
 
     async def retire(self, name: str) -> None:
         """End a membership. The node's process goes on, if it can."""

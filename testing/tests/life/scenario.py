@@ -18,6 +18,7 @@ from testing.tests.life.model.recovery import REPETITIONS, growing
 from testing.tests.life.model.violation import Violation
 from testing.tests.life.plan import Plan
 from testing.tests.life.plant import Plant, Stuck, voters_of
+from testing.tests.life.rules import plant_rules
 
 #: The actions of a round begin within so many seconds.
 OVERLAP_S: Final = 4.0
@@ -48,6 +49,7 @@ def live(plan: Plan) -> Outcome:
         seed=plan.seed,
         voters=voters_of(layout),
         grace=layout.grace,
+        rules=plant_rules(),
     )
 
 

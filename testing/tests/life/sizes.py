@@ -10,10 +10,15 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from meshfold.mesh.voter.backup_schedule import DAYS_KEPT
 from meshfold.testing import SimulatedMesh
 
 #: It keeps events until their retention ends, so it grows as long as there are new ones.
 OUTBOX: Final = "outbox"
+#: A voter keeps the 96 bytes of each weekly rotation, because they open what was stored then.
+ROOT_KEYS: Final = "keys/root-*.key"
+#: Backups come and go. A week touches eight days, the one before the newest is kept too, and a new one is there before the oldest goes.
+BACKUPS_MAX: Final = DAYS_KEPT + 3
 SQLITE_MAGIC: Final = b"SQLite format 3\0"
 
 
@@ -26,8 +31,10 @@ async def measure(mesh: SimulatedMesh, nodes: Iterable[str], *, quiet: bool) -> 
     sizes: dict[str, int] = {}
     for node in nodes:
         folder = mesh.folder(node)
-        paths = sorted(path for path in folder.rglob("*") if path.is_file())
-        sizes[f"files of {node}"] = len(paths)
+        backups = list(folder.glob("backups/*.backup"))
+        assert len(backups) <= BACKUPS_MAX, f"{node} keeps {len(backups)} backups"
+        paths = sorted(path for path in folder.rglob("*") if path.is_file() and path.parent.name != "backups")
+        sizes[f"files of {node}"] = sum(not path.match(ROOT_KEYS) for path in paths)
         for path in paths:
             if quiet:
                 sizes[f"{node}/{path.relative_to(folder)}"] = path.stat().st_size

@@ -43,10 +43,17 @@ def test_the_plant_keeps_its_promises(seed: int) -> None:
     check(Life(seed))
 
 
+@pytest.mark.soak
+@pytest.mark.timeout(2400)
+@pytest.mark.parametrize("seed", range(1, 21))
+def test_the_plant_runs_for_three_years_without_an_operator(seed: int) -> None:
+    check(Life(seed, actions=("three_years_pass" if seed % 10 else "three_years_pass_with_voters_and_work",)))
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("name", KNOWN_FAILURES)
-def test_a_known_failure_still_fails_in_its_way(name: str) -> None:
-    check(Life(known=name))
+def test_each_known_failure_still_fails_in_its_way() -> None:
+    for name in KNOWN_FAILURES:
+        check(Life(known=name))
 
 
 @pytest.mark.parametrize(
@@ -68,5 +75,7 @@ def drawn_actions(*, all_actions: bool) -> set[str]:
 
 
 def test_seeds_draw_every_action_that_is_not_known_to_fail() -> None:
-    assert drawn_actions(all_actions=False) == {action.name for action in remaining_actions()}
-    assert drawn_actions(all_actions=True) == set(ACTIONS)
+    assert drawn_actions(all_actions=False) == {
+        action.name for action in remaining_actions() if action.weight
+    }
+    assert drawn_actions(all_actions=True) == {name for name, action in ACTIONS.items() if action.weight}

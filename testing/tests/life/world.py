@@ -48,8 +48,6 @@ class Layout:
     gateways: int = 2
     workers: int = 2
     grace: str = "1h"
-    #: whether the operator lets readers read what was stored under earlier keys, as the guide advises
-    replay_grants: bool = True
     release: Release = Release()
 
 
@@ -57,12 +55,11 @@ def only(
     *parts: str,
     workers: int = 1,
     grace: str = "1h",
-    replay_grants: bool = True,
     release: Release | None = None,
 ) -> Layout:
     """Return the smallest plant that has these parts."""
     has_work = bool({SUMMARIES, TOTALS, QUEUE, CONTROL} & set(parts))
-    return Layout(parts, 1, 1, workers if has_work else 0, grace, replay_grants, release or Release())
+    return Layout(parts, 1, 1, workers if has_work else 0, grace, release or Release())
 
 
 @dataclass

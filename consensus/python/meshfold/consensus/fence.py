@@ -18,6 +18,7 @@ import msgspec
 from meshfold.consensus.token import Token
 from meshfold.core.errors import ConfigError, Fenced, QueueFull, StoreDamaged
 from meshfold.core.files import sync_path
+from meshfold.core.formats import Format
 
 __all__ = ("Fence", "Sink")
 
@@ -36,7 +37,11 @@ class Sink(Protocol):
         ...
 
 
-class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _Versioned(msgspec.Struct, frozen=True, kw_only=True):
+    version: int = 1
+
+
+class _File(_Versioned, frozen=True, forbid_unknown_fields=True):
     highest: dict[str, int]
     crc: int
 
@@ -86,6 +91,7 @@ class Fence:
                 f"cannot read the fence {self._path}: {error.strerror}", item=str(self._path)
             ) from error
         try:
+            Format.FENCE.check(msgspec.json.decode(data, type=_Versioned).version, self._path)
             content = msgspec.json.decode(data, type=_File)
         except msgspec.MsgspecError:
             content = None
@@ -104,7 +110,7 @@ class Fence:
             # What has this name may be a link.
             fresh.unlink(missing_ok=True)
             with fresh.open("xb") as file:
-                file.write(msgspec.json.encode(_File(highest, _crc(highest))))
+                file.write(msgspec.json.encode(_File(highest, _crc(highest), version=Format.FENCE.version)))
             sync_path(fresh)
             fresh.replace(self._path)
             sync_path(self._path.parent)
@@ -122,6 +128,7 @@ class Fence:
         :raises Fenced: if a higher token of this election was accepted before, or the fence is for another election
         :raises QueueFull: if the file already contains the maximum number of elections
         :raises StoreDamaged: if the file is damaged
+        :raises NewerFormat: if a newer version has written it
         :raises ConfigError: if the file cannot be read or written; the token was not accepted then
         """
         with self._locked() as highest:

@@ -17,7 +17,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
-import logging
 import struct
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
@@ -29,10 +28,11 @@ from meshfold.consensus.disk import Disk, DiskFile
 from meshfold.consensus.hard_state import HardState, HardStateFile
 from meshfold.consensus.wal import Entry, Kind, Snapshot, encode_entry, scan
 from meshfold.core.errors import ConfigError, StoreDamaged
+from meshfold.core.logs import get_logger
 
 __all__ = ("SHARED", "LogStore", "Owner")
 
-log = logging.getLogger("meshfold.consensus")
+log = get_logger("meshfold.consensus")
 
 #: An empty file. It says that other voters rely on this log, so that no recovery may discard its entries or its vote.
 SHARED: Final = "shared"

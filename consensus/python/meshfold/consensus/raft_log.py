@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -40,6 +39,7 @@ from meshfold.core.errors import (
     NotLeader,
     StoreUnavailable,
 )
+from meshfold.core.logs import get_logger
 from meshfold.core.ports import Change, Clock, LogStatus, Versioned
 
 __all__ = ("RaftLog", "Wire")
@@ -59,7 +59,7 @@ DISK_RETRY_S: Final = 1.0
 #: How long a voter may know no leader before it reports trouble. An election or two take less time.
 LEADERLESS_NS: Final = 5_000_000_000
 
-logger = logging.getLogger("meshfold.consensus")
+logger = get_logger("meshfold.consensus")
 
 
 class Wire(Protocol):

@@ -26,6 +26,7 @@ __all__ = (
     "LeaseExpired",
     "MeshError",
     "MeshfoldError",
+    "NewerFormat",
     "NoQuorum",
     "NotLeader",
     "PackRefused",
@@ -190,6 +191,12 @@ class StoreDamaged(CoreError):
     """A file of a durable store is damaged in a part that was already acknowledged. Fields: `path`, `offset`."""
 
     code = "core.store_damaged"
+
+
+class NewerFormat(CoreError):
+    """A newer version of Meshfold has written a file or folder. It was not changed. Fields: `path`, `version`, `supported`."""
+
+    code = "core.newer_format"
 
 
 class StoreUnavailable(CoreError):

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 from meshfold._native import OperatorInfo, find_event, now_ns, operators, wall_ns
 from meshfold.core.access.access import Access
 from meshfold.core.access.sight import OwnerSight, PrincipalSight
+from meshfold.core.durations import Duration, EventDuration
 from meshfold.core.errors import WiringError
 from meshfold.core.flow.settings import FlowSettings
 from meshfold.core.kernel.kernel import Kernel
@@ -230,13 +231,13 @@ class Graph(Kernel):
         self,
         left: Route[Any],
         right: Route[Any],
-        within: int,
+        within: EventDuration,
         combine: Callable[..., Any] | Expr | None = None,
         **options: Any,
     ) -> Pipeline[Any]:
-        """Join values of two routes whose event times are at most `within` ns apart. See `Pipeline.interval_join`.
+        """Join values of two routes whose event times are at most `within` apart. See `Pipeline.interval_join`.
 
-        >>> pairs = graph.interval_join(celsius, offset, 1_000, max, unsafe_cross=True)
+        >>> pairs = graph.interval_join(celsius, offset, "1us", max, unsafe_cross=True)
         >>> operator = pairs.into(mirror)
         >>> events = graph.publish(celsius, 21.0, time=5_000), graph.publish(offset, 0.5, time=5_500)
         >>> graph.latest(mirror).value
@@ -333,7 +334,7 @@ class Graph(Kernel):
         reset_by: Route[Any],
         output: Route[T],
         *,
-        after: float,
+        after: Duration,
         clock: Route[Any] | None = None,
         progress: Literal["auto", "epoch", "seq", "time", "value"] = "auto",
         pulse: T | None = None,
@@ -342,7 +343,7 @@ class Graph(Kernel):
         """Publish `pulse` on `output` once, when `clock` has advanced by `after` since the last event of `reset_by`.
 
         The wait begins at the first event of `clock`. Each event of `reset_by` starts it again. Without `clock`, `after` is
-        in seconds of the graph's clock, and the wait begins now.
+        a duration on the graph's clock, and the wait begins now.
 
         >>> operator = graph.watchdog(celsius, alarm, after=3, clock=ticks, progress="value")
         >>> events = [graph.publish(ticks, tick) for tick in range(4)]
@@ -350,7 +351,7 @@ class Graph(Kernel):
         'timeout'
 
 
-        :param after: in units of the clock's progress; without `clock`, in seconds
+        :param after: in units of the clock's progress, or a duration for device time and without `clock`
         :param progress: which field of a clock event measures progress: its control epoch, its number, its device time (ns)
             or its integer value. `auto` is the epoch if the first event has one, else the number
         :param pulse: a bool, number, text or bytes that fits the schema of `output`. None: `timeout`

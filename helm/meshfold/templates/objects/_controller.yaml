@@ -3,12 +3,16 @@
 {{- $workers := dict }}
 {{- range include "meshfold.workers" . | fromJsonArray }}
 {{- $selector := include "meshfold.componentSelector" (list $ .name) | replace ": " "=" | replace "\"" "" | replace "\n" "," }}
-{{- $_ := set $workers .name (dict "selector" $selector "owns" .owns) }}
+{{- $_ := set $workers .name (dict "selector" $selector) }}
 {{- end }}
 {{- $root := .Values.mesh.root }}
 {{- $plan := dict "mesh" .Values.mesh.name "url" (include "meshfold.brokerUrl" .) "voters" .Values.voters.replicas "workers" $workers }}
 {{- $plan = merge $plan (dict "root_secret" (include "meshfold.rootSecret" .) "root_entry" $root.passphraseKey) }}
 {{- $_ := set $plan "generate_passphrase" (empty $root.existingSecret) }}
+{{- with .Values.rules }}
+{{- $_ := set $plan "rules" . }}
+{{- if kindIs "map" . }}{{ $_ := set $plan "rules" (toToml .) }}{{ end }}
+{{- end }}
 # The controller adds join tokens, the accounts for NATS and the names of the voters. Helm keeps entries that it did not write.
 apiVersion: v1
 kind: Secret
@@ -58,5 +62,6 @@ subjects: [{kind: ServiceAccount, name: "{{ $full }}-voters", namespace: {{ .Rel
   securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
   volumeMounts:
     {{- include "meshfold.mounts" $ | nindent 4 }}
+    - {name: join, mountPath: /etc/meshfold/join}
     - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
 {{- end -}}

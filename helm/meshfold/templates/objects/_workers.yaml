@@ -32,17 +32,19 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {{- include "meshfold.componentSelector" $component | nindent 14 }}
-      {{- with $.Values.extraInitContainers }}
-      initContainers: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      initContainers:
+        {{- include "meshfold.joinContainer" $ | nindent 8 }}
+        {{- with $.Values.extraInitContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       containers: {{- include "meshfold.container" (list $ .) | nindent 8 }}
       volumes:
         {{- include "meshfold.volumes" $ | nindent 8 }}
-        # The pod starts when the controller has created this token.
+        # The pod starts when the controller has created this token. Only the container `join` mounts it.
         - name: join
           secret:
             secretName: "{{ include "meshfold.fullname" $ }}-mesh"
-            items: [{key: "token.{{ prepend .owns .name | join "." }}", path: token}]
+            items: [{key: "token.{{ .name }}", path: token}]
             defaultMode: 0440
         # The pod that replaces this one joins again, with another name.
         - name: state

@@ -39,18 +39,17 @@ class Signer(IdentitySigner):
         policy_epoch: int = 0,
         depth_left: int = 0,
     ) -> Grant:
-        """Sign a grant for `subject_pub`. An issuer shortens its period to that of its delegation. Raises like `Grant.issue`."""
-        parent = self._parent
+        """Sign a grant for `subject_pub`. Raises like `Grant.issue`."""
         return Grant.issue(
             KeySigner(self._grant_key),
             cluster=self.cluster,
             subject_pub=subject_pub,
             capabilities=capabilities,
-            not_before_ms=max(not_before_ms, parent.not_before_ms) if parent else not_before_ms,
-            not_after_ms=min(not_after_ms, parent.not_after_ms) if parent else not_after_ms,
+            not_before_ms=not_before_ms,
+            not_after_ms=not_after_ms,
             policy_epoch=policy_epoch,
             depth_left=depth_left,
-            parent=parent,
+            parent=self._parent,
         )
 
     def __repr__(self) -> str:

@@ -1,7 +1,7 @@
 """Capabilities: which actions are allowed on which addresses.
 
-A pattern is an exact address, a prefix of whole tokens followed by `>`, or `>` alone, which matches every address. There are
-no other wildcards and no regular expressions, so two patterns can always be compared, and cheaply.
+A pattern is an exact address, a prefix of whole tokens followed by `>`, or `>` alone, which matches every address. A token
+`*` matches any one token. There are no other wildcards and no regular expressions, so two patterns can always be compared, and cheaply.
 """
 
 from __future__ import annotations
@@ -15,7 +15,15 @@ from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action
 from meshfold.security.caveat import Caveat, tightens
 
-__all__ = ("Capability", "check_pattern", "covers", "matches", "pattern_covers")
+__all__ = (
+    "Capability",
+    "check_pattern",
+    "covers",
+    "has_wildcard",
+    "matches",
+    "pattern_covers",
+    "pattern_overlap",
+)
 
 PATTERN_BYTES_MAX: Final = 200
 ADDRESS_TOKENS: Final = 6
@@ -45,7 +53,7 @@ def check_pattern(pattern: str) -> None:
     tokens = pattern.split(".")
     prefix = tokens[-1] == ">"
     names = tokens[:-1] if prefix else tokens
-    if not all(_TOKEN.fullmatch(token) for token in names):
+    if not all(token == "*" or _TOKEN.fullmatch(token) for token in names):
         raise FrameRejected("pattern", pattern[:80])
     if (len(names) >= ADDRESS_TOKENS) if prefix else (len(names) != ADDRESS_TOKENS):
         raise FrameRejected("pattern", "a pattern must have six tokens, or fewer followed by >")
@@ -60,10 +68,31 @@ def pattern_covers(parent: str, child: str) -> bool:
     """Return whether `parent` matches every address that `child` matches."""
     above = parent.split(".")
     below = child.split(".")
+    if "*" in parent:
+        return pattern_overlap(parent, child) == child
     if above[-1] != ">":
         return above == below
     # `a.>` matches addresses with at least one more token. The `>` of the child counts as a token.
     return len(below) >= len(above) and below[: len(above) - 1] == above[:-1]
+
+
+def has_wildcard(pattern: str) -> bool:
+    """Return whether a pattern has a `*`. It then names no single node of the key tree."""
+    return "*" in pattern
+
+
+def pattern_overlap(pattern: str, other: str) -> str | None:
+    """Return the pattern of the addresses that two patterns both match; None if there are none."""
+    ours = pattern.split(".")
+    theirs = other.split(".")
+    common: list[str] = []
+    for place, (token, other_token) in enumerate(zip(ours, theirs, strict=False)):
+        if ">" in (token, other_token):
+            return ".".join((*common, *(theirs if token == ">" else ours)[place:]))
+        if token != other_token and "*" not in (token, other_token):
+            return None
+        common.append(other_token if token == "*" else token)
+    return ".".join(common) if len(ours) == len(theirs) else None
 
 
 def covers(parent: Capability, child: Capability) -> bool:

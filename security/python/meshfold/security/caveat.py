@@ -6,7 +6,6 @@ Each caveat is encoded as kind (1 byte), length (1 byte) and value:
 
 - 1: events per second, u32
 - 2: bytes per second, u64
-- 3: first and last policy epoch that may be replayed, two u32
 - 4: maximum bytes of an opened payload, u64
 - 5: ms since 1970, u64; nothing that was published before that time can be opened
 
@@ -24,7 +23,7 @@ from meshfold.core.errors import FrameRejected
 
 __all__ = ("Caveat", "CaveatKind", "decode_caveats", "encode_caveats", "tightens")
 
-_FORMS: Final = {1: ">I", 2: ">Q", 3: ">II", 4: ">Q", 5: ">Q"}
+_FORMS: Final = {1: ">I", 2: ">Q", 4: ">Q", 5: ">Q"}
 
 
 class CaveatKind(IntEnum):
@@ -32,21 +31,20 @@ class CaveatKind(IntEnum):
 
     EVENTS_PER_S = 1
     BYTES_PER_S = 2
-    EPOCHS = 3
     OPEN_BYTES = 4
     SINCE_MS = 5
 
 
 @dataclass(frozen=True, slots=True)
 class Caveat:
-    """One limit. `values` is one number; for EPOCHS it is the first and the last epoch, both included."""
+    """One limit. `values` is one number."""
 
     kind: CaveatKind
     values: tuple[int, ...]
 
     @property
     def limit(self) -> int:
-        """The value of a caveat with one number: every kind except EPOCHS."""
+        """Its number."""
         return self.values[0]
 
 
@@ -54,8 +52,6 @@ def tightens(above: Caveat, below: Caveat) -> bool:
     """Return whether `below` is of the same kind as `above` and at least as strict."""
     if above.kind is not below.kind:
         return False
-    if above.kind is CaveatKind.EPOCHS:
-        return above.values[0] <= below.values[0] and below.values[1] <= above.values[1]
     if above.kind is CaveatKind.SINCE_MS:
         return above.limit <= below.limit
     return below.limit <= above.limit
@@ -96,9 +92,6 @@ def decode_caveats(data: bytes) -> tuple[Caveat, ...]:
             raise FrameRejected("ext", f"caveat {kind} has a wrong length")
         if caveats and kind <= caveats[-1].kind:
             raise FrameRejected("ext", "caveats are repeated or not sorted")
-        values = struct.unpack(form, value)
-        if kind == CaveatKind.EPOCHS and values[0] > values[1]:
-            raise FrameRejected("ext", "the first epoch of a caveat is after the last")
-        caveats.append(Caveat(CaveatKind(kind), values))
+        caveats.append(Caveat(CaveatKind(kind), struct.unpack(form, value)))
         at += 2 + size
     return tuple(caveats)

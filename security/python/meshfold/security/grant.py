@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import os
 import struct
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -25,7 +25,7 @@ from meshfold.security.codec import Reader
 from meshfold.security.identity import SKEW_MS
 from meshfold.security.keys import check_ed25519_public, tag_of, verify
 
-__all__ = ("AT_ONCE", "Grant", "KeySigner", "Link", "LinkSigner")
+__all__ = ("AT_ONCE", "NO_END", "Grant", "KeySigner", "Link", "LinkSigner", "newest_generations")
 
 DOMAIN: Final = b"MG1 grant"
 LINKS_MAX: Final = 4
@@ -33,6 +33,8 @@ CAPS_MAX: Final = 32
 CHAIN_BYTES_MAX: Final = 4096
 #: `not_before_ms` of a grant that is valid immediately, even if the signer's clock is ahead of the verifier's.
 AT_ONCE: Final = 0
+#: `not_after_ms` of the delegation of an issuer. It holds for the issuer's term, which `GrantBook` knows.
+NO_END: Final = 2**63 - 1
 _HEAD: Final = ">2sBBH16s32s32s32s16sQQIBB"
 
 
@@ -258,6 +260,19 @@ class Grant:
                 place = f"link {number} of {len(self.links)}"
                 raise FrameRejected(error.reason, f"{place}: {error.detail}", link=number) from None
             above = link
+
+
+def newest_generations(grants: Collection[Grant]) -> list[Grant]:
+    """Return the grants of one holder without those that another replaces: one that allows the same, and ends later."""
+    last_end_ms: dict[object, int] = {}
+    for grant in grants:
+        right = grant.capabilities, grant.leaf.depth_left
+        last_end_ms[right] = max(last_end_ms.get(right, 0), grant.not_after_ms)
+    return [
+        grant
+        for grant in grants
+        if grant.not_after_ms == last_end_ms[grant.capabilities, grant.leaf.depth_left]
+    ]
 
 
 def _check_link(above: Link | None, link: Link, cluster: bytes, now_ms: int) -> None:

@@ -2,7 +2,8 @@
 
 - Only verified grants are added.
 - The policy epoch never goes back.
-- Decisions are cached. The cache is cleared with every new grant and policy, and an entry expires with its grant. So a cached
+- The grant of an issuer is valid only during that issuer's term.
+- Decisions are cached. The cache is cleared with every new grant, policy and term, and an entry expires with its grant. So a cached
   decision is always the one that would be made now.
 """
 
@@ -10,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import OrderedDict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -21,7 +22,7 @@ from meshfold.core.ports import Clock, Decision, Reason
 from meshfold.security.allowance import Allowance
 from meshfold.security.capability import Capability, matches
 from meshfold.security.caveat import CaveatKind
-from meshfold.security.grant import Grant
+from meshfold.security.grant import NO_END, Grant, Link
 from meshfold.security.identity import SKEW_MS, Identity
 
 __all__ = ("GrantBook", "Policy")
@@ -45,6 +46,12 @@ _DENIALS: Final = {
 }
 #: Called for each new decision, and for each denial: (principal, action, address, decision).
 Decided = Callable[[bytes, Action, Address, Decision], None]
+#: Says how to allow what was refused, from the name of the node, the action, the address, and its name in messages.
+Advice = Callable[[str, Action, str, str], str]
+
+
+def _issue_a_grant(node: str, action: Action, address: str, what: str) -> str:
+    return f"to allow it, run: meshfold grant issue {node} {what} --action {action.name}"
 
 
 @dataclass(frozen=True)
@@ -66,7 +73,9 @@ class GrantBook:
         clock: Clock,
         directory: Callable[[bytes], Identity | None] = lambda tag: None,
         decided: Decided | None = None,
+        advice: Advice = _issue_a_grant,
     ) -> None:
+        self._advice = advice
         self._cluster = cluster
         self._roots = roots
         #: the wall clock; `wall_ns` is faster where it exists, which matters because every decision reads the clock
@@ -79,6 +88,7 @@ class GrantBook:
         self._decisions: dict[tuple[bytes, int, str], tuple[Decision, int]] = {}
         self._refused: OrderedDict[bytes, tuple[bytes, FrameRejected]] = OrderedDict()
         self.policy = Policy(0, frozenset())
+        self._terms: Mapping[bytes, int] = {}
         #: how many grants had their signatures checked
         self.verifications = 0
 
@@ -163,6 +173,15 @@ class GrantBook:
         self.policy = policy
         self._decisions.clear()
 
+    def set_terms(self, ends_ms: Mapping[bytes, int]) -> None:
+        """Set when the term of each issuer ends, in ms since 1970, by the public key that signs its grants."""
+        self._terms = ends_ms
+        self._decisions.clear()
+
+    def end_ms(self, link: Link) -> int:
+        """Return when a link ends, in ms since 1970. A delegation ends with the term of its issuer, or at 0 if that is unknown."""
+        return self._terms.get(link.subject_pub, 0) if link.not_after_ms == NO_END else link.not_after_ms
+
     def holders(self) -> list[bytes]:
         """Return the tags of all nodes that have grants here."""
         return list(self._grants)
@@ -184,7 +203,7 @@ class GrantBook:
                 return Reason.REVOKED, f"revoked{where}"
         now_ms = self._wall_ns() // 1_000_000
         for number, link in enumerate(grant.links, 1):
-            if now_ms > link.not_after_ms + SKEW_MS:
+            if now_ms > self.end_ms(link) + SKEW_MS:
                 where = "" if number == len(grant.links) else f" by its link {number} of {len(grant.links)}"
                 return Reason.EXPIRED, f"expired{where}"
         return None
@@ -231,7 +250,7 @@ class GrantBook:
                 if fault is None:
                     place = f", link {len(grant.links)} of {len(grant.links)}" if len(grant.links) > 1 else ""
                     because = f"{name}{place} allows {capability.pattern}"
-                    until_ms = min(link.not_after_ms for link in grant.links) + SKEW_MS
+                    until_ms = min(map(self.end_ms, grant.links)) + SKEW_MS
                     return (
                         Decision(Reason.ALLOWED, because, grant.hash, _limits(capability)),
                         (until_ms + 1) * 1_000_000,
@@ -253,8 +272,8 @@ class GrantBook:
 
         :param principal: the tag of the node
         :param what: the name of the address in messages, if it is not a route
-        :raises GrantDenied: if no grant allows the action. The message names the node, the action, the route, and a command that
-            issues a grant
+        :raises GrantDenied: if no grant allows the action. The message names the node, the action, the route, and how to
+            allow it
         :raises GrantExpired: if the grant that allowed the action has expired
         :raises GrantRevoked: if the grant that allowed the action was revoked
         """
@@ -266,7 +285,7 @@ class GrantBook:
         what = what or address.short
         raise _DENIALS[decision.reason](
             f"{name} may not {action.name} {what}: {decision.because}",
-            fix=f"to allow it, run: meshfold grant issue {name} {what} --action {action.name}",
+            fix=self._advice(name, action, address.text, what),
             principal=name,
             action=action.name,
             route=what,
@@ -312,5 +331,5 @@ def _limits(capability: Capability) -> tuple[tuple[int, int], ...]:
     return tuple(
         (int(caveat.kind), caveat.limit)
         for caveat in capability.caveats
-        if caveat.kind not in (CaveatKind.EPOCHS, CaveatKind.SINCE_MS)
+        if caveat.kind is not CaveatKind.SINCE_MS
     )

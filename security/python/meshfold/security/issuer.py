@@ -6,6 +6,7 @@ magic 'IC' | version 1 | cluster 16 | identity_pub 32 | grant_pub 32 | enrol_pub
 | root_pub 32 | signature 64
 
 A grant from an issuer is a chain. Its first link is the delegation, which the root's grant key signed for the issuer.
+The delegation has no end of its own. The period of the certificate is the issuer's first term, which the voters extend (`term`).
 """
 
 from __future__ import annotations
@@ -24,8 +25,7 @@ from meshfold.core.model.registry import Action
 from meshfold.security.authority import Authority, Signer
 from meshfold.security.capability import Capability
 from meshfold.security.codec import Reader
-from meshfold.security.grant import Grant
-from meshfold.security.identity import SKEW_MS, utc
+from meshfold.security.grant import NO_END, Grant
 from meshfold.security.keys import check_ed25519_public, check_x25519_public, load_secret, save_secret, verify
 
 __all__ = ("Issuer", "IssuerCertificate", "Trust")
@@ -41,7 +41,7 @@ EVERYTHING: Final = Action(sum(Action))
 
 @dataclass(frozen=True, slots=True)
 class IssuerCertificate:
-    """The certificate of an issuer: its public keys and the period in which it may sign for the root."""
+    """The certificate of an issuer: its public keys and its first term."""
 
     cluster: bytes
     identity_pub: bytes
@@ -68,18 +68,15 @@ class IssuerCertificate:
         check_x25519_public(enrol)
         return cls(cluster, identity, grant, enrol, before, after, root, raw)
 
-    def verify(self, *, cluster: bytes, root_pub: bytes, now_ms: int) -> None:
-        """Check the mesh, the root, the expiry time and the signature. `not_before_ms` is not checked, as in `Identity.verify`.
+    def verify(self, *, cluster: bytes, root_pub: bytes) -> None:
+        """Check the mesh, the root and the signature. The caller checks the term.
 
-        :raises FrameRejected: with reason `cluster`, `root`, `time` or `sig`
+        :raises FrameRejected: with reason `cluster`, `root` or `sig`
         """
         if self.cluster != cluster:
             raise FrameRejected("cluster", "the issuer belongs to another mesh")
         if self.root_pub != root_pub:
             raise FrameRejected("root", "the issuer belongs to another authority")
-        if now_ms > self.not_after_ms + SKEW_MS:
-            ended = f"the issuer's certificate expired at {utc(self.not_after_ms)}"
-            raise FrameRejected("time", f"{ended}; the clock of this machine shows {utc(now_ms)}")
         verify(root_pub, DOMAIN, self.raw[:-64], self.raw[-64:])
 
 
@@ -102,29 +99,27 @@ class Trust:
         """32 hex digits that identify the mesh."""
         return self.authority_hash[:16].hex()
 
-    def issuers(self, now_ms: int) -> frozenset[bytes]:
-        """Return the public keys that may sign identities now: the root's key and those of valid certificates."""
+    def issuers(self) -> frozenset[bytes]:
+        """Return the public keys that sign identities: the root's key and those of valid certificates, whatever their terms."""
         issuer_keys = {self.identity_root}
         for raw in self.certificates:
             try:
                 certificate = IssuerCertificate.parse(raw)
-                certificate.verify(cluster=self.cluster, root_pub=self.identity_root, now_ms=now_ms)
+                certificate.verify(cluster=self.cluster, root_pub=self.identity_root)
             except FrameRejected:
                 continue
             issuer_keys.add(certificate.identity_pub)
         return frozenset(issuer_keys)
 
-    def with_certificates(self, raws: Iterable[bytes], now_ms: int) -> Trust:
-        """Return a copy that also contains these certificates. Of each issuer, the one that ends last is kept.
+    def with_certificates(self, raws: Iterable[bytes]) -> Trust:
+        """Return a copy that also contains these certificates.
 
         :raises FrameRejected: if a certificate is invalid, or with reason `limit` if there are more than 128 issuers
         """
-        newest = {known.identity_pub: known for known in map(IssuerCertificate.parse, self.certificates)}
-        for parsed in (IssuerCertificate.parse(raw) for raw in raws if raw not in self.certificates):
-            parsed.verify(cluster=self.cluster, root_pub=self.identity_root, now_ms=now_ms)
-            if parsed.not_after_ms >= newest.get(parsed.identity_pub, parsed).not_after_ms:
-                newest[parsed.identity_pub] = parsed
-        known = [latest.raw for latest in newest.values()]
+        fresh = [raw for raw in dict.fromkeys(raws) if raw not in self.certificates]
+        for raw in fresh:
+            IssuerCertificate.parse(raw).verify(cluster=self.cluster, root_pub=self.identity_root)
+        known = [*self.certificates, *fresh]
         if len(known) > CERTIFICATES_MAX:
             raise FrameRejected("limit", f"more than {CERTIFICATES_MAX} certificates of issuers")
         return Trust(self.cluster, self.identity_root, self.grant_root, tuple(known))
@@ -171,11 +166,6 @@ class Issuer(Signer):
         keys = (Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate(), self.enrol_private)
         return self._certified(authority, keys, not_before_ms, not_after_ms)
 
-    def renewed(self, authority: Authority, *, not_before_ms: int, not_after_ms: int) -> Issuer:
-        """Return an issuer with the same keys and a new certificate and delegation."""
-        keys = (self._identity_key, self._grant_key, self.enrol_private)
-        return self._certified(authority, keys, not_before_ms, not_after_ms)
-
     @classmethod
     def _certified(
         cls,
@@ -200,7 +190,7 @@ class Issuer(Signer):
         )
         certificate = IssuerCertificate.parse(body + authority.sign(DOMAIN, body))
         delegation = authority.issue_grant(
-            grant_pub, (Capability(EVERYTHING, ">"),), not_after_ms=not_after_ms, depth_left=DEPTH
+            grant_pub, (Capability(EVERYTHING, ">"),), not_after_ms=NO_END, depth_left=DEPTH
         )
         return cls(identity, grant, enrol, certificate, delegation)
 
@@ -218,11 +208,6 @@ class Issuer(Signer):
             "certificate": self.certificate.raw,
             "delegation": self.delegation.raw,
         }
-
-    def save_papers(self, directory: Path) -> None:
-        """Write the certificate and the delegation. They are public."""
-        (directory / "certificate").write_bytes(self.certificate.raw)
-        (directory / "delegation").write_bytes(self.delegation.raw)
 
     @classmethod
     def load(cls, directory: Path) -> Issuer:

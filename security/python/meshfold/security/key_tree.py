@@ -7,7 +7,7 @@ Each class of keys has a random root key. The key of each further address prefix
 `path` contains the tokens of the prefix, each with its length. `meshfold.security.epochs` describes the epochs.
 
 A node with a grant for a prefix gets the key of that prefix, and derives the others. So each node needs one key packet, however
-many routes there are.
+many routes there are. A pattern with `*` gives no key above its last token, only those of the routes that the node names.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import contextlib
 import hashlib
 import struct
 from collections.abc import Iterable, Sequence
+from itertools import accumulate, takewhile
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
@@ -25,13 +26,12 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action
-from meshfold.security.capability import pattern_covers
-from meshfold.security.epochs import DEPTH, OUTSIDE, Epochs, Raise, Vector
+from meshfold.security.capability import Capability, has_wildcard, pattern_covers
+from meshfold.security.epochs import DEPTH, OUTSIDE, Epochs, Vector
 from meshfold.security.grant import Grant
 from meshfold.security.identity import Identity
 from meshfold.security.key_store import CLASSES, KeyStore
 from meshfold.security.keys import NodeKeys
-from meshfold.security.past_keys import past_slots
 
 __all__ = (
     "CLASSES",
@@ -46,6 +46,8 @@ __all__ = (
 )
 
 PACKET_DOMAIN: Final = b"MF1 keys"
+#: What the count in a packet can say.
+PACKET_KEYS_MAX: Final = 65_535
 
 _ACTION_CLASSES: Final = {
     Action.META_READ: ("m",),
@@ -55,6 +57,9 @@ _ACTION_CLASSES: Final = {
 }
 #: Actions that include keys. If one of them is revoked or expires, the keys of its pattern are rotated.
 KEYED: Final = Action.META_READ | Action.PAYLOAD_OPEN | Action.DEBUG_READ | Action.OWN
+#: Bytes of a packet for the keys of named routes. During a rotation they take twice as many.
+NAMED_BYTES_MAX: Final = 256 * 1024
+_ENTRY_BYTES: Final = 80
 Slot = tuple[str, tuple[str, ...], Vector]
 
 
@@ -114,8 +119,33 @@ def key_classes(actions: Action) -> set[str]:
 
 
 def path_of(pattern: str) -> tuple[str, ...]:
-    """Return the node of the tree that the pattern of a grant names."""
-    return tuple(token for token in pattern.split(".") if token != ">")
+    """Return the lowest node of the tree that has all addresses of a pattern below it. Rotating it replaces their keys.
+
+    If the pattern has a `*`, the key of that node opens more than the pattern. Use `keyed_paths` to give out keys.
+    """
+    return tuple(takewhile(lambda token: token not in ("*", ">"), pattern.split(".")))
+
+
+def keyed_paths(capability: Capability, named: Iterable[str]) -> list[tuple[str, ...]]:
+    """Return the nodes of the tree whose keys a capability gives. No key opens an address outside its pattern.
+
+    :param named: addresses for which the holder wants keys; they matter only if the pattern has a `*`
+    """
+    pattern = capability.pattern
+    if not capability.actions & KEYED:
+        return []
+    if not has_wildcard(pattern):
+        return [path_of(pattern)]
+    depth = len(pattern.removesuffix(".>").split("."))
+    paths = (tuple(address.split(".")[:depth]) for address in named if pattern_covers(pattern, address))
+    return list(dict.fromkeys(paths))
+
+
+def _fitting(named: Sequence[str]) -> list[str]:
+    """Return the last addresses, as far as three classes of keys for each fit into a packet."""
+    sizes = accumulate(len(CLASSES) * (len(address) + _ENTRY_BYTES) for address in reversed(named))
+    count = sum(size_bytes <= NAMED_BYTES_MAX for size_bytes in sizes)
+    return list(named[len(named) - count :])
 
 
 class KeyTree:
@@ -156,17 +186,24 @@ class KeyTree:
             for key_class in CLASSES
         )
 
-    def entries(self, grants: Iterable[Grant], epochs: Epochs, now_ms: int) -> dict[Slot, bytes]:
-        """Return every key that the grants include, for the current and the announced epochs."""
+    def entries(
+        self, grants: Iterable[Grant], epochs: Epochs, now_ms: int, named: Sequence[str] = ()
+    ) -> dict[Slot, bytes]:
+        """Return every key that the grants include, for the current and the announced epochs.
+
+        :param named: as for `keyed_paths`. If their keys do not fit into a packet, the last ones are included
+        """
         keys: dict[Slot, bytes] = {}
         derived: dict[Slot, bytes] = {}
+        named = _fitting(named)
         for capability in dict.fromkeys(capability for grant in grants for capability in grant.capabilities):
             if not capability.actions & KEYED:
                 continue
             classes = key_classes(capability.actions)
-            path = path_of(capability.pattern)
-            current = epochs.vector(path, now_ms)
-            if len(path) < DEPTH or not epochs.outside(path):
+            for path in keyed_paths(capability, named):
+                if len(path) == DEPTH and epochs.outside(path):
+                    continue
+                current = epochs.vector(path, now_ms)
                 for from_ms, vector in epochs.timeline(path):
                     if vector == current or from_ms > now_ms:
                         for key_class in classes:
@@ -185,19 +222,12 @@ class KeyTree:
             derived[slot] = child_key(parent, key_class, path, vector[-1])
         return derived[slot]
 
-    def past_entries(self, grants: Iterable[Grant], past: Sequence[Raise]) -> dict[Slot, bytes]:
-        """Return the keys of earlier epochs that grants with REPLAY_READ include, except those that were shredded.
-
-        :param past: all key rotations since the mesh was created, in their order
-        """
-        keys: dict[Slot, bytes] = {}
-        for key_class, path, vector in past_slots(grants, past):
-            if vector[0] != OUTSIDE:
-                if self.store.has_root(vector[0]):
-                    keys[key_class, path, vector] = self.key(key_class, path, vector)
-            elif self.store.holds_outside(key_class, path, vector[-1]):
-                keys[key_class, path, vector] = self.store.outside(key_class, path, vector[-1])
-        return keys
+    def route_key(self, key_class: str, tokens: tuple[str, ...], vector: Vector) -> bytes | None:
+        """Return the key of one route for any epochs. None if it was shredded, or this voter has never had it."""
+        if vector[0] != OUTSIDE:
+            return self.key(key_class, tokens, vector) if self.store.has_root(vector[0]) else None
+        is_kept = self.store.holds_outside(key_class, tokens, vector[-1])
+        return self.store.outside(key_class, tokens, vector[-1]) if is_kept else None
 
     def _outside_entries(
         self, keys: dict[Slot, bytes], pattern: str, classes: set[str], epochs: Epochs, now_ms: int
@@ -223,7 +253,7 @@ class KeyTree:
         *,
         hlc: int,
         epochs: Epochs | None = None,
-        past: Sequence[Raise] = (),
+        named: Sequence[str] = (),
     ) -> bytes:
         """Create a key packet with the keys that the grants include, and the members' keys.
 
@@ -232,15 +262,16 @@ class KeyTree:
         voter_tag 8 | grantee_tag 8 | hlc 8 | box_len 4 | HPKE box | signature 64
         box: n_members 1 | n x (epoch 2 | activate_ms 8 | key 32)
              | n 2 | n x (class 1 | n_tokens 1 | path | epochs u16 x (n_tokens + 1) | kc 32 | key 32)
-
-        :param past: all key rotations since the mesh was created, for grants that include earlier epochs
         """
-        held = list(grants)
-        by_slot = self.past_entries(held, past) | self.entries(held, epochs or Epochs(), hlc >> 16)
+        by_slot = self.entries(grants, epochs or Epochs(), hlc >> 16, named)
         members = self.store.members()
         body = bytes([len(members)])
         for epoch, activate_ms, key in members:
             body += struct.pack(">HQ", epoch, activate_ms) + key
+        if len(by_slot) > PACKET_KEYS_MAX:
+            raise FrameRejected(
+                "limit", f"the grants of {grantee.name} include more than {PACKET_KEYS_MAX} keys"
+            )
         body += struct.pack(">H", len(by_slot))
         parts: list[bytes] = []
         for (key_class, tokens, vector), key in sorted(by_slot.items()):

@@ -12,7 +12,7 @@ each level of the key tree, selects the key.
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import pairwise
 from typing import Final
 
@@ -32,6 +32,8 @@ PACKET_BYTES_MAX: Final = 768 * 1024
 CACHE_MAX: Final = 16_384
 #: Keys of the tree that are kept. This is enough for several epochs of everything that a node is granted.
 SLOTS_MAX: Final = 65_536
+#: Keys of earlier epochs that are kept. Beyond that the one that came first is dropped, and fetched again if it is needed.
+PAST_MAX: Final = 8192
 MEMBERS_MAX: Final = 4
 _NAMES: Final = {"m": "metadata", "d": "payload", "x": "debug"}
 _Members = list[tuple[int, int, bytes]]
@@ -45,7 +47,7 @@ class Keyring(Guarded):
         self._keys = keys
         self._identity = identity
         self._slots: dict[Slot, bytes] = {}
-        #: keys of earlier epochs, for recorded frames only; live frames are never opened with them
+        #: keys of single routes for earlier epochs, for stored and recorded frames; live frames are never opened with them
         self._past: dict[Slot, bytes] = {}
         self._cache: dict[tuple[str, str, Vector], tuple[bytes, bytes]] = {}
         #: for recorded frames; it is separate, because it has keys of earlier epochs too
@@ -55,6 +57,8 @@ class Keyring(Guarded):
         self.suite = 1
         #: rises whenever a key is erased or the epochs change, so that users derive their subkeys again
         self.revision = 0
+        #: is told the class and the route of a key that is missing, and returns whether it has the voters asked for it
+        self.on_missing: Callable[[str, Address], bool] = lambda key_class, address: False
 
     @property
     def epochs(self) -> Epochs:
@@ -120,12 +124,8 @@ class Keyring(Guarded):
         if grantee_tag != self._identity.tag:
             raise FrameRejected("unwrap", "the key packet is for another node")
         info = PACKET_DOMAIN + self._identity.cluster + packet[:24]
-        members, everything = _read_body(unwrap(box, self._keys.wrap_privates, info, "the key packet"))
+        members, slots = _read_body(unwrap(box, self._keys.wrap_privates, info, "the key packet"))
         at_ms = int.from_bytes(packet[16:24], "big") >> 16
-        past = {
-            slot: key for slot, key in everything.items() if slot[2] < self._epochs.vector(slot[1], at_ms)
-        }
-        slots = {slot: key for slot, key in everything.items() if slot not in past}
         self._check(slots)
         known = {member_key[0]: member_key for member_key in self._members}
         for epoch, activate_ms, key in members:
@@ -134,10 +134,8 @@ class Keyring(Guarded):
             known[epoch] = epoch, at_ms if late else activate_ms, key
         self._members = sorted(known.values())[-MEMBERS_MAX:]
         self._slots.update(slots)
-        # A packet contains every earlier key that the node may have. Keys that are missing from it were withdrawn.
-        self._past = past
         self._clear_caches()
-        return len(everything)
+        return len(slots)
 
     def _check(self, slots: dict[Slot, bytes]) -> None:
         """Refuse keys that differ from an installed key, or from the key that a majority of the voters committed to."""
@@ -185,7 +183,7 @@ class Keyring(Guarded):
                 self._cache.clear()
             self._cache[key_class, address.text, vector] = committed
             return committed
-        entitled = self._entitled(key_class, tokens)
+        entitled = self.on_missing(key_class, address) or self._entitled(key_class, tokens)
         raise KeyMissing(
             f"this node has no {_NAMES[key_class]} key of {address.short} for epoch {vector}"
             if entitled
@@ -197,7 +195,7 @@ class Keyring(Guarded):
         )
 
     def recorded_key(self, key_class: str, address: Address, vector: Vector) -> tuple[bytes, bytes]:
-        """Return (key, commitment) for a recorded frame. Keys of earlier epochs are used if a grant includes them.
+        """Return (key, commitment) for a recorded frame. The keys of `add_past` are used, too.
 
         :raises KeyMissing: if the key cannot be derived from any key that this node holds
         """
@@ -215,12 +213,28 @@ class Keyring(Guarded):
                     self._recorded.clear()
                 self._recorded[key_class, address.text, vector] = committed
                 return committed
+        self.on_missing(key_class, address)
         raise KeyMissing(
             f"this node has no {_NAMES[key_class]} key of {address.short} for epoch {vector}",
-            fix="a grant with REPLAY_READ includes the keys of the policy epochs that it names",
+            fix="a node gets the keys since it has had its right; earlier ones need `reads_since` in its role",
             route=address.short,
             key_class=key_class,
             because="grant",
+        )
+
+    def add_past(self, address: Address, vector: Vector, keys: Mapping[str, bytes]) -> None:
+        """Keep the keys of a route for an earlier epoch, by class. Those of a shredded epoch are not taken."""
+        self.check_fork()
+        if not self.is_shredded(address, vector):
+            self._past.update({(key_class, address.tokens, vector): key for key_class, key in keys.items()})
+        while len(self._past) > PAST_MAX:
+            del self._past[next(iter(self._past))]
+
+    def is_shredded(self, address: Address, vector: Vector) -> bool:
+        """Return whether the policy says that an epoch of a route was shredded."""
+        epoch = (address.tokens, vector)
+        return any(
+            raised.shredded and (raised.path, raised.vector) == epoch for raised in self._epochs.raises
         )
 
     def forget_past(self) -> None:

@@ -18,6 +18,8 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from meshfold._native import SigningKey, VerifyingKey
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.security.fork import Guarded
@@ -281,6 +283,15 @@ class NodeKeys(Guarded):
         self.check_fork()
         assert self._signer is not None
         return self._signer
+
+    def own_key(self, purpose: bytes) -> bytes:
+        """Derive a key for what this node encrypts for itself. It is the same as long as the node has its identity.
+
+        :raises KeyMissing: in a forked child
+        """
+        self.check_fork()
+        assert self._sign is not None
+        return HKDF(SHA256(), SECRET_BYTES, b"MF1 own key", purpose).derive(self._sign.private_bytes_raw())
 
     def login_sign(self, nonce: bytes) -> bytes:
         """Sign the nonce of a NATS server.

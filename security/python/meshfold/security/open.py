@@ -95,6 +95,7 @@ class Opener(Guarded):
         access: AccessDecider,
         clock: Clock,
         keeper: PolicyKeeper | None = None,
+        starts: StartBook | None = None,
     ) -> None:
         super().__init__()
         self._keyring = keyring
@@ -118,7 +119,7 @@ class Opener(Guarded):
         #: chunks of incomplete batches: of live frames, and of recordings
         self.chunks = Reassembly()
         self._old_chunks = Reassembly()
-        self.starts = StartBook()
+        self.starts = starts or StartBook()
 
     def restore_windows(self, saved: bytes | None) -> None:
         """Restore the replay windows that the last run saved. Call it before the first frame; see `ReplayGuard.restore`."""
@@ -219,7 +220,7 @@ class Opener(Guarded):
         """Open a recorded event frame. Parameters are those of `open_events`.
 
         Checks that depend on the time of arrival are skipped, and so is the replay window. The caller must check that
-        REPLAY_READ is granted. Keys of earlier epochs come with that grant (`Keyring`).
+        REPLAY_READ is granted, and fetch the keys of earlier epochs (`Keyring.add_past`).
 
         :raises FrameRejected: with the reason of the first check that failed; `epoch` if this node has no key for the frame
         """

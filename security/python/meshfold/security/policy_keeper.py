@@ -46,6 +46,8 @@ class PolicyKeeper:
         #: (policy epoch, when this node received it)
         self._learned: deque[tuple[int, int]] = deque(maxlen=_LEARNED_MAX)
         self._heard_ms: int | None = None
+        #: whether a voter has confirmed the policy in this run
+        self.was_confirmed = False
         #: how many records were refused because they are older, for example because a broker repeats old ones
         self.rollbacks = 0
 
@@ -87,6 +89,7 @@ class PolicyKeeper:
             )
         if confirms:
             self._heard_ms = now_ms
+            self.was_confirmed = True
         if record.rank == self.record.rank and record.head() == self.record.head():
             if not self._learned:
                 self._learned.append((record.policy_epoch, now_ms))

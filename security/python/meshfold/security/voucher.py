@@ -108,7 +108,7 @@ class Voucher:
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, WiringError):
             raise FrameRejected("format", "not a voucher") from None
         issuer = IssuerCertificate.parse(said.certificate)
-        issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub, now_ms=0)
+        issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub)
         verify(issuer.identity_pub, DOMAIN, body, raw[len(body) : -BOX_BYTES])
         return cls(
             Trust(issuer.cluster, issuer.root_pub, said.grant_root).fingerprint,

@@ -58,6 +58,8 @@ class SimulatedMesh:
     The broker, each voter and each node has a machine of its own. Simulated time passes only while the test waits, and then
     as fast as the processor allows. The test may call the nodes. What is to end with a node belongs in its app.
 
+    Unless it was created with `rules`, the mesh is open: every node may read everything and lead every election.
+
     Methods take a node as its `Node` or as its name. The names `broker` and `relay` stand for those servers. A duration is a
     number of seconds, a `timedelta`, or a text such as `200ms`, `31s` or `20d`. All methods raise `WiringError` for an
     unknown name, and `ConfigError` for an invalid duration.
@@ -90,14 +92,15 @@ class SimulatedMesh:
         name: str,
         voters: Sequence[str],
         grace: Duration | None,
+        rules: str | Path | None,
         sites: list[SimulatedMesh] | None = None,
     ) -> SimulatedMesh:
         """Create a mesh as `meshfold init` does, and start it. Tests get theirs from the fixture, `simulate` or `add_site`."""
         mesh = cls(simulation, name, sites or [])
-        await mesh._init(voters, None if grace is None else check_grace(seconds_of(grace)))
+        await mesh._init(voters, None if grace is None else check_grace(seconds_of(grace)), rules)
         return mesh
 
-    async def _init(self, voters: Sequence[str], grace_ms: int | None) -> None:
+    async def _init(self, voters: Sequence[str], grace_ms: int | None, rules: str | Path | None) -> None:
         self.root_key.parent.mkdir()
         server = self._add_machine("broker")
         self._first_voter = voters[0] if voters else ""
@@ -109,6 +112,7 @@ class SimulatedMesh:
             voters=voters,
             url=BrokerProgram.url_of(server),
             grace_ms=grace_ms,
+            is_open=rules is None,
         )
         for folder in made.voter_folders:
             folder.rename(self._home.with_name(folder.name))
@@ -116,6 +120,8 @@ class SimulatedMesh:
         self._programs["broker"] = BrokerProgram(server, self.timeline, accounts)
         programs = [self._programs["broker"], *map(self._add_node, voters)]
         await self._start(programs, settle_s=0)
+        if rules is not None:
+            await self.apply(rules)
 
     @property
     def _home(self) -> Path:
@@ -160,35 +166,31 @@ class SimulatedMesh:
     # Nodes
 
     @overload
-    async def start(self, member: Member, /, *, owners: Sequence[str] = ()) -> Node: ...
+    async def start(self, member: Member, /) -> Node: ...
     @overload
-    async def start(
-        self, first: Member, second: Member, /, *more: Member, owners: Sequence[str] = ()
-    ) -> tuple[Node, ...]: ...
-    async def start(self, *members: Member, owners: Sequence[str] = ()) -> Node | tuple[Node, ...]:
+    async def start(self, first: Member, second: Member, /, *more: Member) -> tuple[Node, ...]: ...
+    async def start(self, *members: Member) -> Node | tuple[Node, ...]:
         """Start nodes, each on its own machine. Return one `Node`, or a tuple of them in the same order.
 
-        A new node joins with a token, and gets the grants of `meshfold invite`. This returns one simulated second after the
+        A new node joins with a token, and gets what the rules give it. This returns one simulated second after the
         last app was called, so that the apps have shared and read their routes.
 
         :param members: each is a name, an `async def app(node, stop)`, or both as a tuple. An app alone gives its name to the
             node: `tracker_app` runs on `tracker`. A name alone runs the app that the node had last, or none
-        :param owners: other owners whose routes the new nodes may publish, as `meshfold invite --owner`
         :raises WiringError: if one of them runs already
         :raises CommandFailed: if a name is not valid
         :raises TimeoutError: if one has not started after two minutes, as when it cannot reach the broker
         :raises Exception: what has ended a node or its app meanwhile
         """
         self._simulation.check_inside()
-        programs = [await self._prepare(*_name_and_app(member), owners) for member in members]
+        programs = [await self._prepare(*_name_and_app(member)) for member in members]
         await self._start(programs, SETTLE_S)
         nodes = tuple(program.nodes[-1] for program in programs)
         return nodes[0] if len(nodes) == 1 else nodes
 
-    async def _prepare(self, name: str, app: App | None, owners: Sequence[str]) -> NodeProgram:
+    async def _prepare(self, name: str, app: App | None) -> NodeProgram:
         if name not in self._programs:
-            options = [word for owner in owners for word in ("--owner", owner)]
-            invited = await self._command(["invite", name, "--json", *options], check=True)
+            invited = await self._command(["invite", name, "--json"], check=True)
             self._add_node(name).token = invited.json["token"]
         program = self._node_program(name)
         _check_stopped(program)
@@ -454,6 +456,18 @@ class SimulatedMesh:
             raise CommandFailed(result)
         return result
 
+    async def apply(self, rules: str | Path) -> CommandResult:
+        """Put rules in force with `meshfold apply`. Running nodes have their new rights on return.
+
+        :param rules: the text of a `rules.toml`, or its path
+        :raises CommandFailed: if they are not valid
+        """
+        if isinstance(rules, str):
+            path = self.root_key.with_name("rules.toml")
+            path.write_text(rules)
+            rules = path
+        return await self.command(f"apply {shlex.quote(str(rules))}")
+
     async def status(self) -> Status:
         """Return what `meshfold status` finds: its `problems`, its `warnings`, and the nodes that are `silent`.
 
@@ -468,11 +482,16 @@ class SimulatedMesh:
     # Sites
 
     async def add_site(
-        self, name: str, *, voters: Sequence[str] = ("hub",), grace: Duration | None = None
+        self,
+        name: str,
+        *,
+        voters: Sequence[str] = ("hub",),
+        grace: Duration | None = None,
+        rules: str | Path | None = None,
     ) -> SimulatedMesh:
         """Create and start another mesh in the same simulation. The options are those of `simulate`."""
         self._simulation.check_inside()
-        return await SimulatedMesh.create(self._simulation, name, voters, grace, self._sites)
+        return await SimulatedMesh.create(self._simulation, name, voters, grace, rules, self._sites)
 
     async def link(
         self, other: SimulatedMesh, *, routes: Sequence[str] = (), back: Sequence[str] = (), options: str = ""

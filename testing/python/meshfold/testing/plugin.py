@@ -34,7 +34,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Declare the marker."""
     config.addinivalue_line(
         "markers",
-        "mesh(seed, voters, grace): the options of the simulated mesh, as of meshfold.testing.simulate",
+        "mesh(seed, voters, grace, rules): the options of the simulated mesh, as of meshfold.testing.simulate",
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
 from typing import Final, Self, TypeVar
 
 from meshfold.testing.durations import Duration
@@ -23,12 +24,17 @@ class Run:
     """One simulation with a running mesh. The pytest fixture and `simulate` use it as a context manager."""
 
     def __init__(
-        self, *, seed: int = 0, voters: Sequence[str] = ("hub",), grace: Duration | None = None
+        self,
+        *,
+        seed: int = 0,
+        voters: Sequence[str] = ("hub",),
+        grace: Duration | None = None,
+        rules: str | Path | None = None,
     ) -> None:
         self.simulation = Simulation(seed)
         try:
             self.mesh = self.simulation.run(
-                lambda: SimulatedMesh.create(self.simulation, "local", voters, grace)
+                lambda: SimulatedMesh.create(self.simulation, "local", voters, grace, rules)
             )
         except BaseException:
             self.simulation.close()
@@ -68,6 +74,7 @@ def simulate(
     seed: int = 0,
     voters: Sequence[str] = ("hub",),
     grace: Duration | None = None,
+    rules: str | Path | None = None,
 ) -> T:
     """Create a simulated mesh, and return the result of `await test(mesh)`. The pytest fixture `mesh` does the same.
 
@@ -76,10 +83,13 @@ def simulate(
     :param seed: decides the keys, the delays of the network, and the order of things that happen at the same time
     :param voters: the names of the voters: 1, 3, 5 or 7. They run when the test begins
     :param grace: how long routes work without a voter, as `meshfold init --grace`
+    :param rules: the text of a `rules.toml`, or its path. A node may then do only what they say, as in a mesh of `meshfold init`.
+        Without them the mesh is open: every node may read everything and lead every election
+    :raises CommandFailed: if the rules are not valid
     :raises MeshFailed: if a handler has raised, a task has died or an event is unexplained; see `SimulatedMesh.allow_failures`
     :raises TimeoutError: if the test has waited for five simulated minutes without a timeout
     :raises ConfigError: for voters or a grace period that a mesh cannot have
     :raises WiringError: if it is called inside a simulation
     """
-    with Run(seed=seed, voters=voters, grace=grace) as run:
+    with Run(seed=seed, voters=voters, grace=grace, rules=rules) as run:
         return run.test(lambda: test(run.mesh))

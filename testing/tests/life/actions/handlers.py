@@ -16,7 +16,7 @@ from testing.tests.life.model.history import QUEUE, SUMMARIES, TABLE
 from testing.tests.life.model.recovery import REPETITIONS
 from testing.tests.life.model.violation import CATCH_UP_S
 from testing.tests.life.plant import OFFICE, Plant
-from testing.tests.life.records import FOREIGN_READINGS, LINE, READINGS
+from testing.tests.life.records import FOREIGN_READINGS, READINGS
 from testing.tests.life.worker import JOB_LEASE_S, JOB_RETRIES, LEASE_S
 
 #: Seconds for which the manual lets a handler take, before that is a fault.
@@ -197,7 +197,7 @@ async def _run_script(plant: Plant, foreign: bool, keep: str) -> None:
 
     with plant.trouble("script"):
         name = plant.new_name("script")
-        await plant.mesh.start((name, script), owners=(LINE,))
+        await plant.mesh.start((name, script))
         await plant.mesh.advance(2)
         await plant.mesh.stop(name)
 

@@ -66,11 +66,10 @@ async def reader_is_retired(plant: Plant, dice: Random) -> None:
 
 async def leader_loses_its_right(plant: Plant, dice: Random) -> None:
     name = plant.history.writes[-1].node
-    with plant.trouble("a grant is revoked"):
-        await plant.mesh.command(f"grant revoke {plant.write_grants[name]}")
-        plant.note_right(name, "write", held=False)
+    with plant.trouble("a right is taken away"):
+        await plant.let_write(name, allowed=False)
         await plant.mesh.advance(REVOKE_S + 2 * WRITE_S)
-        await plant.let_write(name)
+        await plant.let_write(name, allowed=True)
 
 
 async def _restore(plant: Plant, name: str, *, ran_since: bool) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
@@ -18,7 +18,7 @@ class Action:
     """:param run: does it, and undoes what would last"""
 
     run: Callable[[Plant, Random], Awaitable[None]]
-    #: how often it is drawn, compared with the others
+    #: how often it is drawn, compared with the others. With 0 it runs only if it is named
     weight: float = 1.0
     #: whether it needs a plant that works, so that no other action may overlap it
     alone: bool = False
@@ -37,6 +37,7 @@ _PREFETCHING: Final = only(QUEUE, release=Release(prefetch=256))
 _SHORT_STORE: Final = only(TABLE, SUMMARIES, release=Release(keep_events=20))
 #: A longer grace period gives longer logins, so that months pass in fewer steps.
 _FOR_MONTHS: Final = only(TABLE, grace="7d")
+_WITH_VOTERS_AND_WORK: Final = replace(only(TABLE, SUMMARIES, grace="7d"), voters=3)
 
 _TABLE: Final = (
     # Faults
@@ -102,8 +103,8 @@ _TABLE: Final = (
     Action(versions.new_unit_while_jobs_wait, 0.5, layout=only(QUEUE)),
     # Members and keys
     Action(members.rotate_keys, 2),
-    Action(members.rotate_keys_while_a_reader_is_off, 0.5, layout=only(TABLE, replay_grants=False)),
-    Action(members.retire_a_node_while_workers_are_off, 0.5, layout=only(QUEUE, replay_grants=False)),
+    Action(members.rotate_keys_while_a_reader_is_off, 0.5, layout=only(TABLE)),
+    Action(members.retire_a_node_while_workers_are_off, 0.5, layout=only(QUEUE)),
     Action(members.gateway_joins, 0.5, alone=True),
     Action(members.gateway_is_retired, 0.5, alone=True),
     Action(members.reader_is_retired, 0.5, alone=True),
@@ -117,6 +118,8 @@ _TABLE: Final = (
     Action(years.a_month_passes, 0.3, layout=_FOR_MONTHS),
     Action(years.months_pass_with_an_operator, 0.3, layout=_FOR_MONTHS),
     Action(years.months_pass_unattended, 0.3, layout=_FOR_MONTHS),
+    Action(years.three_years_pass, 0, layout=_FOR_MONTHS),
+    Action(years.three_years_pass_with_voters_and_work, 0, layout=_WITH_VOTERS_AND_WORK),
     Action(years.weekend_off, 0.3, layout=only(TABLE)),
     Action(years.weekend_paused, 0.3, layout=only(TABLE)),
     Action(years.boot_in_1970, 0.3, layout=only(TABLE)),

@@ -2,35 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
 from datetime import UTC, datetime
 from random import Random
 
-from meshfold.testing import CommandFailed
-
 from testing.tests.life.model.recovery import REPETITIONS
 from testing.tests.life.model.violation import RECORD_S
-from testing.tests.life.plant import BROKER, Plant
-
-
-async def _renew_issuers(plant: Plant) -> None:
-    for name in plant.voters:
-        await plant.mesh.command(f"renew --dir {plant.mesh.folder(name)} --key-file {plant.mesh.root_key}")
+from testing.tests.life.plant import BROKER, OFFICE, Plant
 
 
 async def _switch_off_for(plant: Plant, days: int) -> None:
-    """Let time pass while the apps are off. The voters run only when the operator renews their issuers."""
-    async with plant.switched_off(*plant.apps):
-        for begin in range(0, days, 75):
-            async with plant.switched_off(*plant.voters, BROKER):
-                await plant.skip(f"{min(75, days - begin)}d")
-            await plant.mesh.advance(3)
-            await _renew_issuers(plant)
-    with plant.trouble("grants have ended"):
-        await plant.mesh.advance(3)
-        # A node that has not come back gets none. The model reports it.
-        with contextlib.suppress(CommandFailed):
-            await plant.issue_grants()
+    """Let time pass while everything is off."""
+    async with plant.switched_off(*plant.apps, *plant.voters, BROKER):
+        await plant.skip(f"{days}d")
 
 
 async def hours_pass(plant: Plant, dice: Random) -> None:
@@ -52,8 +35,7 @@ async def a_month_passes(plant: Plant, dice: Random) -> None:
 async def months_pass_with_an_operator(plant: Plant, dice: Random) -> None:
     for _ in range(REPETITIONS + 1):
         await plant.skip("22d")
-        await _renew_issuers(plant)
-        await plant.issue_grants()
+        await plant.mesh.command(f"grant issue {OFFICE} 'press/>' --action reads --for 1d")
         await plant.catch_up()
         await plant.measure("three weeks")
 
@@ -107,3 +89,36 @@ async def sleep_for_half_a_year_later(plant: Plant, dice: Random) -> None:
     await _switch_off_for(plant, 215)
     await plant.catch_up()
     await _switch_off_for(plant, 180)
+
+
+async def three_years_pass(plant: Plant, dice: Random) -> None:
+    """Nobody gives a command that changes anything. Each month something is switched off, for a moment or for long."""
+    for month in range(36):
+        await plant.skip(f"{dice.randint(25, 36)}d")
+        await dice.choice(_OUTAGES)(plant, dice)
+        await plant.recover()
+        if month % 6 == 5:
+            await plant.measure("half a year")
+
+
+async def three_years_pass_with_voters_and_work(plant: Plant, dice: Random) -> None:
+    await three_years_pass(plant, dice)
+
+
+async def _restart_anything(plant: Plant, dice: Random) -> None:
+    await plant.restart(dice.choice([*plant.apps, *plant.voters, BROKER]), kill=dice.random() < 0.5)
+
+
+async def _a_machine_is_away(plant: Plant, dice: Random) -> None:
+    """It is a gateway, or one of several voters."""
+    names = [*plant.gateways, *(plant.voters if len(plant.voters) > 1 else ())]
+    async with plant.switched_off(dice.choice(names)):
+        await plant.skip(f"{dice.randint(1, 40)}d")
+
+
+async def _the_plant_is_closed(plant: Plant, dice: Random) -> None:
+    async with plant.switched_off(*plant.apps, *plant.voters, BROKER):
+        await plant.skip(f"{dice.choice((2, 20, 100))}d")
+
+
+_OUTAGES = (_restart_anything, _restart_anything, weekend_paused, _a_machine_is_away, _the_plant_is_closed)

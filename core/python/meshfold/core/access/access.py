@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn, Self
 
 from meshfold.core.concurrency.async_functions import require_plain
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.core.model.address import Address
 from meshfold.core.model.registry import Action
@@ -168,18 +169,19 @@ class Access:
         pattern: str | Route[Any],
         actions: Action,
         *,
-        for_s: float | None = None,
+        lasts: Duration | None = None,
         by: Principal | None = None,
     ) -> LocalGrant:
         """Allow a principal some actions on routes.
 
         :param pattern: a route, its address, or `prefix.>` for all addresses that begin with `prefix.`
-        :param for_s: seconds until the grant expires. None: it is valid until revoked
+        :param lasts: how long the grant is valid. None: it is valid until revoked
         :param by: the principal that delegates the grant. It needs DELEGATE and all of `actions` on all routes of the
             pattern. None: the owner
         :raises WiringError: for an invalid pattern, no action, or more than 16,384 grants
         :raises GrantDenied: if `by` may not delegate this, or a principal is unknown
         """
+        lasts = None if lasts is None else to_seconds(lasts, "lasts")
         self.require_known(holder)
         text = _pattern(pattern)
         if not actions:
@@ -187,7 +189,7 @@ class Access:
                 "a grant needs at least one action", fix="use a value of Action", item="actions"
             )
         now = self.now()
-        not_after = None if for_s is None else now + int(for_s * 1e9)
+        not_after = None if lasts is None else now + int(lasts * 1e9)
         parent = None if by is None else self._parent(by, text, actions, now)
         if parent is not None and parent.not_after is not None:
             not_after = parent.not_after if not_after is None else min(not_after, parent.not_after)

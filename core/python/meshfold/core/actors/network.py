@@ -24,6 +24,7 @@ from meshfold.core.actors.spec import (
     Placement,
 )
 from meshfold.core.concurrency.closing import Closing
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.graph import Graph
 from meshfold.core.model.failure_policy import Policy
@@ -439,7 +440,7 @@ class Network(Closing):
                 )
             self._runtime.store.commit()
 
-    def drain(self, timeout: float = TIMEOUT_S) -> bool:
+    def drain(self, timeout: Duration = TIMEOUT_S) -> bool:
         """Wait until all events that can be processed are, and let actors emit what they have collected. The network runs on.
 
         Return False after `timeout` seconds, or if a failure has stopped an actor. Events without a partner stay.
@@ -447,11 +448,12 @@ class Network(Closing):
         :raises WiringError: in an observer or an actor of this network
         :raises StoreUnavailable: if the store cannot be written
         """
+        timeout = to_seconds(timeout, "timeout")
         self._runtime.require_outside()
         with self._lock:
             return not self._runtime.running or self._runtime.drain(timeout, closing=False)
 
-    def close(self, *, drain: bool = False, timeout: float = TIMEOUT_S) -> None:
+    def close(self, *, drain: bool = False, timeout: Duration = TIMEOUT_S) -> None:
         """Stop the network. `start` continues with all states and all events that wait. Idempotent.
 
         :param drain: first stop the sources and `drain`
@@ -459,6 +461,7 @@ class Network(Closing):
         :raises WiringError: in an observer or an actor of this network
         :raises StoreUnavailable: if the store cannot be written; the network has stopped
         """
+        timeout = to_seconds(timeout, "timeout")
         self._runtime.require_outside()
         with self._lock:
             if self._runtime.running:
@@ -469,12 +472,13 @@ class Network(Closing):
                 finally:
                     self._runtime.stop(max(end - time.monotonic(), min(timeout, 1.0)))
 
-    def serve(self, *, timeout: float = TIMEOUT_S) -> None:
+    def serve(self, *, timeout: Duration = TIMEOUT_S) -> None:
         """Start the network, and wait for SIGTERM, Ctrl-C or `close`. Then drain and stop. Raises the errors of both.
 
         :param timeout: as for `close`. A second signal does what it did before this call
         :raises WiringError: outside of the main thread, which alone gets signals
         """
+        timeout = to_seconds(timeout, "timeout")
         if threading.current_thread() is not threading.main_thread():
             raise WiringError("only the main thread can serve", fix="use start and close", item=self.name)
         got: list[int] = []
@@ -579,7 +583,7 @@ class Network(Closing):
         """Return all connections, including those of subgraphs, with the full names of their ports."""
         return [*self._design.topology.connections.values()]
 
-    def events(self, timeout: float | None = None) -> Iterator[NetworkEvent]:
+    def events(self, timeout: Duration | None = None) -> Iterator[NetworkEvent]:
         """Iterate over what the network reports: that it started or stopped, each failure, and what followed from it.
 
         The last 1,024 reports wait for the reader; `missed` counts the others. Each report is returned once.
@@ -592,6 +596,7 @@ class Network(Closing):
 
         :param timeout: end after this many seconds without a report. None: end when the network stops
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         for event in self._runtime.reports.read(
             0 if timeout is None and not self._runtime.running else timeout
         ):

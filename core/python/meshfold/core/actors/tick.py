@@ -12,8 +12,8 @@ from meshfold.core.actors.report import reason_of
 from meshfold.core.actors.state import POOL_ITEMS, POOLS_MAX, Memory, Pool, copy_of
 from meshfold.core.actors.streams.reader import TIMEOUT_S, ByteStream
 from meshfold.core.actors.streams.writer import StreamWriter
+from meshfold.core.durations import Duration, positive_ns, to_seconds
 from meshfold.core.errors import WiringError, WouldBlock
-from meshfold.core.operators.stage import nanoseconds
 
 if TYPE_CHECKING:
     from meshfold.core.actors.effects import Effects
@@ -117,19 +117,20 @@ class Tick(TickBase, Generic[S]):
         """Whether the actor is about to stop or be replaced. A tick that runs for a long time should then end."""
         return self._step.is_stopping()
 
-    def wake_after(self, seconds: float | None) -> None:
+    def wake_after(self, seconds: Duration | None) -> None:
         """Let `Actor.on_timer` be called, so long after this tick is complete. An actor has one timer, which this replaces.
 
         :param seconds: by the graph's clock. None: clear the timer
         :raises WiringError: if the actor has no `on_timer`, the time is negative, or the tick has ended
         """
+        seconds = None if seconds is None else to_seconds(seconds, "seconds")
         self._step.require_timer()
-        self._ending().timer = -1 if seconds is None else nanoseconds(seconds or 1e-9, "seconds")
+        self._ending().timer = -1 if seconds is None else positive_ns(seconds or 1e-9, "seconds")
 
     # Sending at once
 
     def send(
-        self, port: Out[T] | str, value: T, *, key: str | None = None, timeout: float | None = None
+        self, port: Out[T] | str, value: T, *, key: str | None = None, timeout: Duration | None = None
     ) -> None:
         """Send a value now, before those that the tick emits. Without credit, wait while other threads run.
 
@@ -139,6 +140,7 @@ class Tick(TickBase, Generic[S]):
         :param timeout: the longest wait, in seconds. None: no limit
         :raises WouldBlock: if there was no credit in that time; nothing was sent
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if self._over or not self._step.waits or self.method == "start":
             self.emit(port, value, key=key)
         else:
@@ -157,9 +159,10 @@ class Tick(TickBase, Generic[S]):
         value: T,
         *,
         key: str | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109 - the same parameters and errors as `send`
+        timeout: Duration | None = None,  # noqa: ASYNC109 - the same parameters and errors as `send`
     ) -> None:
         """Send a value like `send`, and wait without blocking the event loop. If it is cancelled, nothing was sent."""
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         import asyncio
 
         end = math.inf if timeout is None else time.monotonic() + timeout
@@ -179,7 +182,7 @@ class Tick(TickBase, Generic[S]):
         return self._step.credit(self, self._step.output(port), 0) or 0
 
     def open(
-        self, port: Out[ByteStream] | str, *, content_type: str | None = None, timeout: float = TIMEOUT_S
+        self, port: Out[ByteStream] | str, *, content_type: str | None = None, timeout: Duration = TIMEOUT_S
     ) -> StreamWriter:
         """Begin a byte stream on an output. End it during this tick, best with `with`. A repeated tick writes a new stream.
 
@@ -188,6 +191,7 @@ class Tick(TickBase, Generic[S]):
         :raises WiringError: if the output does not have the type `ByteStream`, in `start`, or if the tick has ended
         :raises QueueFull: if the tick has 64 open streams
         """
+        timeout = to_seconds(timeout, "timeout")
         self._ending()
         writer: StreamWriter = self._step.open(self, port, content_type, timeout)
         return writer
@@ -258,13 +262,14 @@ class Sender(Generic[T]):
         self._output = step.output(port)
         self._tick = step.first_tick()
 
-    def send(self, value: T, *, key: str | None = None, timeout: float | None = None) -> None:
+    def send(self, value: T, *, key: str | None = None, timeout: Duration | None = None) -> None:
         """Send a value. Without credit, wait for at most `timeout` seconds (None: no limit).
 
         :raises EncodeError: if the value does not fit the type of the output
         :raises WouldBlock: if there was no credit in that time, or at once inside an observer; nothing was sent
         :raises WiringError: if the actor has stopped
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         self._step.send(self._tick, (*self._step.encode(self._tick, self._port, value), key), timeout)
 
     def try_send(self, value: T, *, key: str | None = None) -> None:

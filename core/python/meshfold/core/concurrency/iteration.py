@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from meshfold.core.concurrency.closing import Closing
+from meshfold.core.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     import asyncio
@@ -133,10 +134,11 @@ class Readable(Closing, Generic[T]):
             raise StopAsyncIteration
         return item[0]
 
-    def blocking(self, timeout: float | None = None) -> Iterator[T]:
+    def blocking(self, timeout: Duration | None = None) -> Iterator[T]:
         """Return a blocking iterator, for code without asyncio.
 
         :param timeout: end after this many seconds without an item. None: wait without limit
         :raises KeyboardInterrupt: if the wait is interrupted; the iterator can still be used
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         return Blocking(self.poll, self.wait, timeout)

@@ -24,13 +24,13 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, Self, TypeVar
 
 from meshfold.core.concurrency.tasks import Backoff, end_jobs, wait_despite_cancellation
 from meshfold.core.errors import MeshfoldError, WiringError
+from meshfold.core.logs import get_logger
 
 __all__ = ("OnFailure", "ProblemSink", "Scope", "error_text")
 
@@ -46,7 +46,7 @@ Step = Callable[[], object]
 OnFailure = Callable[[str, BaseException], None]
 Errors = tuple[type[Exception], ...]
 
-_log = logging.getLogger("meshfold")
+_log = get_logger("meshfold")
 
 
 class ProblemSink(Protocol):

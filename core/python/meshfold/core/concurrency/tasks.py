@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Awaitable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Self, TypeVar
 
 from meshfold.core.errors import MeshfoldError
+from meshfold.core.logs import get_logger
 
 __all__ = (
     "Backoff",
@@ -24,7 +24,7 @@ __all__ = (
 
 T = TypeVar("T")
 
-_log = logging.getLogger("meshfold")
+_log = get_logger("meshfold")
 
 #: Seconds after which a cancelled task that still runs is cancelled again.
 AGAIN_S: Final = 2.0

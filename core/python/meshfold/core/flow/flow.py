@@ -16,6 +16,7 @@ from meshfold._native import (
     room_for,
     route_of,
 )
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.flow import credit
 from meshfold.core.flow.connections import policy_between
 from meshfold.core.flow.failures_route import failures_route
@@ -128,7 +129,12 @@ class Flow:
         return published(self._graph, r)
 
     def retain(
-        self, r: Route[Any], *, history: int = 8, max_bytes: int | None = None, max_age: float | None = None
+        self,
+        r: Route[Any],
+        *,
+        history: int = 8,
+        max_bytes: int | None = None,
+        max_age: Duration | None = None,
     ) -> None:
         """Set how much a route retains in memory.
 
@@ -139,6 +145,7 @@ class Flow:
         :param max_bytes: bytes of their payloads. None: no limit
         :param max_age: seconds. None: no limit
         """
+        max_age = None if max_age is None else to_seconds(max_age, "max_age")
         retain(self._graph, r, history, max_bytes, None if max_age is None else int(max_age * 1e9))
 
     def keys_evicted(self, r: Route[Any]) -> int:
@@ -181,17 +188,18 @@ class Flow:
         stream: str,
         *,
         schema: Schema[T],
-        ttl_s: float,
+        ttl: Duration,
         seed: int | None = None,
     ) -> Ephemeral[T]:
-        """Make a private route that is removed with all its state after `ttl_s` seconds of the graph's clock.
+        """Make a private route that is removed with all its state after `ttl` on the graph's clock.
 
-        :param ttl_s: more than 0, at most a year
+        :param ttl: more than 0, at most a year
         :param seed: the seed from which its values are computed. Its events record the seed and are tainted
             DET_SEEDED_ENTROPY. None: they are tainted DET_NONREPLAYABLE
-        :raises WiringError: if `ttl_s` is out of range, or the route was used before
+        :raises WiringError: if `ttl` is out of range, or the route was used before
         """
-        return make_ephemeral(self._graph, owner, family, stream, schema, ttl_s, seed)
+        ttl = to_seconds(ttl, "ttl")
+        return make_ephemeral(self._graph, owner, family, stream, schema, ttl, seed)
 
     def failures_route(self) -> Route[Failure]:
         """Return a debug route on which the failures of observers and operators are published, beginning with the first call.

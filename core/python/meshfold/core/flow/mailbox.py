@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Self, TypeVar, U
 from meshfold._native import EdgeCounters, MailboxBase, attach_mailbox, detach, set_note
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Wake
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import LeaseExpired, WiringError
 from meshfold.core.flow.credit import credit_of_edges
 from meshfold.core.flow.notes import FlowNote, notes_of
@@ -277,7 +278,7 @@ class Consumer(Closing, Generic[T]):
         leased = self._base.receive(self.group, self.member)
         return None if leased is None else Delivery(self._base, *leased)
 
-    def receive(self, timeout: float | None = None) -> Delivery[T] | None:
+    def receive(self, timeout: Duration | None = None) -> Delivery[T] | None:
         """Lease the next entry to this consumer, and wait for one if necessary.
 
         None after `timeout` seconds without an entry.
@@ -286,6 +287,7 @@ class Consumer(Closing, Generic[T]):
         :raises WiringError: if the mailbox or the consumer is closed
         :raises KeyboardInterrupt: if the wait is interrupted; no entry was leased
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         end = None if timeout is None else time.monotonic() + timeout
         while True:
             # Read before `receive_nowait`, so that an entry that arrives after it ends the wait.

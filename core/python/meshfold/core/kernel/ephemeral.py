@@ -91,7 +91,7 @@ def make_ephemeral(
         raise WiringError(
             f"an ephemeral route cannot live {ttl_s} s",
             fix="use more than 0 and at most a year",
-            item="ttl_s",
+            item="ttl",
         )
     made = route(owner, family, stream, schema=schema, layer="ephemeral")
     if route_of(graph, made.tag) is not None and published(graph, made):

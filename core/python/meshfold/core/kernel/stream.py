@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from meshfold.core.concurrency.iteration import Blocking, Readable, Wake
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.kernel.columns import Columns, check_columnar, take_columns
 from meshfold.core.kernel.edge import Subscription
 from meshfold.core.model.event import Event
@@ -47,7 +48,7 @@ class Stream(Subscription, Readable[Event[T]], Generic[T]):
     def wait(self, timeout: float | None) -> bool:
         return self._queue.wait(timeout)
 
-    def blocking(self, timeout: float | None = None) -> Iterator[Event[T]]:
+    def blocking(self, timeout: Duration | None = None) -> Iterator[Event[T]]:
         """Return a blocking iterator, for code without asyncio.
 
         :param timeout: end after this many seconds without an event. None: wait without limit
@@ -55,12 +56,13 @@ class Stream(Subscription, Readable[Event[T]], Generic[T]):
         """
         return self._queue.iterate(super().blocking(timeout))
 
-    def columns(self, timeout: float | None = None) -> Iterator[Columns]:
+    def columns(self, timeout: Duration | None = None) -> Iterator[Columns]:
         """Iterate like `blocking`, but over `Columns` of all waiting events, without a Python object for each event.
 
         :param timeout: end after this many seconds without an event. None: wait without limit
         :raises WiringError: if the values of the route have no columns
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         check_columnar(self._route)
         return Blocking(self._poll_columns, self.wait, timeout)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 import time
 
+from meshfold.core.durations import Duration, to_seconds
+
 __all__ = ("ManualClock", "SystemClock")
 
 #: A monotonic clock that includes suspend time, if the system has one. Without it, leases would live on while a laptop sleeps.
@@ -53,11 +55,12 @@ class ManualClock:
         with self._lock:
             return self._wall_ns, self._mono_ns
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: Duration) -> None:
         """Advance both clocks.
 
         :raises ValueError: if `seconds` is negative, because a monotonic clock cannot go back
         """
+        seconds = to_seconds(seconds, "seconds")
         if seconds < 0:
             raise ValueError(
                 f"cannot advance a clock by {seconds} s; use set_wall() to set the wall clock back"

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 from meshfold.core.errors import StoreDamaged
+from meshfold.core.formats import Format
 from meshfold.core.operators.graph_state import capture_state, restore_state
 
 if TYPE_CHECKING:
@@ -13,8 +14,6 @@ if TYPE_CHECKING:
     from meshfold.core.stores.keyspace import Keyspace
 
 __all__ = ("restore_checkpoint", "save_checkpoint")
-
-_VERSION: Final = 1
 
 
 def save_checkpoint(graph: Kernel, store: Keyspace) -> int:
@@ -28,7 +27,7 @@ def save_checkpoint(graph: Kernel, store: Keyspace) -> int:
     :raises StoreUnavailable: if it cannot be written; the previous checkpoint still exists
     """
     rows = list(capture_state(graph).items())
-    store.put(("checkpoint", graph.name), msgspec.msgpack.encode((_VERSION, rows)))
+    store.put(("checkpoint", graph.name), msgspec.msgpack.encode((Format.CHECKPOINT.version, rows)))
     return len(rows)
 
 
@@ -40,16 +39,18 @@ def restore_checkpoint(graph: Kernel, store: Keyspace) -> list[str]:
     :raises WiringError: if a saved state does not fit the operator with its name; the operators before it are restored
     :raises SchemaMismatch, DecodeError: if its values cannot be converted to the present schemas
     :raises StoreDamaged: if the stored data is not a checkpoint
+    :raises NewerFormat: if a newer version has written it
     """
     data = store.get(("checkpoint", graph.name))
     if data is None:
         return []
+    Format.CHECKPOINT.check_record(data, store.path)
     try:
         version, rows = msgspec.msgpack.decode(data, type=tuple[int, list[tuple[str, bytes]]])
     except msgspec.MsgspecError:
         version = 0
         rows = []
-    if version != _VERSION:
+    if version != Format.CHECKPOINT.version:
         raise StoreDamaged(
             "the stored data is not a checkpoint", fix="start without it", path=str(store.path), offset=0
         )

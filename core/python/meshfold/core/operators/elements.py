@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
 
 from meshfold._native import now_ns
+from meshfold.core.durations import Duration, event_ns, positive_ns
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.policy import overflow_rule
 from meshfold.core.model.registry import Overflow
@@ -57,8 +59,13 @@ def resistor(
     yield Stage("resistor", {"release": release is not None, "repeat": repeat == "hold"}, tuple(ports))
 
 
+def _progress(after: Duration) -> int:
+    """Return a number as it is, and another duration in ns, the unit of device time."""
+    return event_ns(after, "after") if isinstance(after, str | timedelta) else int(after)
+
+
 def watchdog(
-    graph: Kernel, output: Route[T], after: float, clock: Route[Any] | None, progress: str, pulse: T | None
+    graph: Kernel, output: Route[T], after: Duration, clock: Route[Any] | None, progress: str, pulse: T | None
 ) -> Stage:
     """Return the stage of `Graph.watchdog`."""
     check_choice("progress", progress, _PROGRESS)
@@ -67,7 +74,7 @@ def watchdog(
         value = "timeout" if output.schema.kind == "str" else b"timeout"
     output.encode_value(value)
     config = {
-        "after": int(after * 1e9) if clock is None else int(after),
+        "after": positive_ns(after, "after") if clock is None else _progress(after),
         "clock": clock is not None,
         "progress": progress,
         "pulse": {"bytes": list(value)} if isinstance(value, bytes) else value,

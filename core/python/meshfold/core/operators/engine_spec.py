@@ -8,9 +8,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from meshfold._native import plain_scalar
+from meshfold.core.durations import Duration, EventDuration, event_ns, positive_ns
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Expr
-from meshfold.core.operators.stage import Stage, Stateful, computed, nanoseconds, whole_ns
+from meshfold.core.operators.stage import Stage, Stateful, computed
 
 if TYPE_CHECKING:
     from meshfold.core.model.route import Route
@@ -122,18 +123,18 @@ def partition_settings(partition_by: tuple[Expr, ...] | bool) -> dict[str, Any]:
 def event_clock(
     event_time: Callable[[Any], int] | Expr | None,
     watermark: Route[Any] | None,
-    disorder: int,
-    grace: int,
-    idle: float | None,
-    ahead_max: int | None,
+    disorder: EventDuration,
+    grace: EventDuration,
+    idle: Duration | None,
+    ahead_max: EventDuration | None,
 ) -> tuple[list[Stage], dict[str, Any]]:
     """Return the stages that set the event time, and the time settings of the operator."""
     clock: dict[str, Any] = {"watermark": watermark is not None}
-    clock |= {"disorder": whole_ns(disorder, "disorder"), "grace": whole_ns(grace, "grace")}
+    clock |= {"disorder": event_ns(disorder, "disorder"), "grace": event_ns(grace, "grace")}
     if idle is not None:
-        clock["idle"] = nanoseconds(idle, "idle")
+        clock["idle"] = positive_ns(idle, "idle")
     if ahead_max is not None:
-        clock["ahead_max"] = whole_ns(ahead_max, "ahead_max")
+        clock["ahead_max"] = event_ns(ahead_max, "ahead_max")
     if isinstance(event_time, Expr):
         clock["time"] = event_time.form
         return [], clock

@@ -456,7 +456,7 @@ def max_(size: int | None = None, *, of: Expr | None = None) -> Aggregate:
 def count(size: int | None = None) -> Aggregate:
     """The number of events among the last `size`, an int. Every event counts, whatever its value.
 
-    >>> operator = graph.window(celsius, width=1_000_000_000, aggregate=count()).into(ticks)
+    >>> operator = graph.window(celsius, width="1s", aggregate=count()).into(ticks)
     >>> events = [graph.publish(celsius, 21.0, time=time) for time in (100, 200, 2_000_000_000)]
     >>> graph.latest(ticks).value
     2

@@ -1,7 +1,7 @@
 """Pipelines: a list of stages that the engine runs as one node of the graph.
 
 A stage is an operator of the engine or a Python function. Consecutive Python functions run as one step. Event times are int
-ns, as in events. Durations on the clock of this machine are in seconds.
+ns, as in events. A duration is a text such as `"5s"`, or a `timedelta`. On the clock of this machine it may also be a number of seconds.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 from meshfold._native import refuse_coroutine
 from meshfold.core.concurrency.async_functions import refuse_async
+from meshfold.core.durations import Duration, EventDuration, event_ns, positive_ns, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.route import Route, require_same_schema
 from meshfold.core.operators.engine_spec import (
@@ -27,8 +28,6 @@ from meshfold.core.operators.stage import (
     Stage,
     combined,
     computed,
-    nanoseconds,
-    whole_ns,
 )
 from meshfold.core.operators.value_queue import ValueQueue
 from meshfold.core.operators.value_stream import ValueStream
@@ -164,15 +163,14 @@ class Pipeline(Generic[T]):
         """
         return self.stage(Stage("distinct", {"keys_max": keys_max}))
 
-    def coalesce_latest(self, window: float) -> Pipeline[T]:
-        """Collect values for `window` seconds after the first one, then emit only the newest.
+    def coalesce_latest(self, window: Duration) -> Pipeline[T]:
+        """Collect values for `window` after the first one, then emit only the newest.
 
         The others are counted as `coalesced`, and the emitted value is tainted DELIVERY_COALESCED.
 
-        :param window: seconds
         :raises WiringError: when the pipeline is installed, if the window is not above 0
         """
-        return self.stage(Stage("coalesce", {"window_ns": int(window * 1e9)}))
+        return self.stage(Stage("coalesce", {"window_ns": int(to_seconds(window, "window") * 1e9)}))
 
     def hysteresis(self, low: float, high: float, *, of: Expr | None = None) -> Pipeline[bool]:
         """Turn numbers into a bool that becomes true at `high` and false at `low`. Emits the first state and each change.
@@ -355,7 +353,7 @@ class Pipeline(Generic[T]):
 
     # Rate
 
-    def debounce(self, seconds: float) -> Pipeline[T]:
+    def debounce(self, seconds: Duration) -> Pipeline[T]:
         """Emit the newest value after `seconds` without another value. Values that it replaces are counted as `sampled`.
 
         >>> clock = ManualClock()
@@ -372,9 +370,9 @@ class Pipeline(Generic[T]):
 
         :raises WiringError: if `seconds` is not above 0
         """
-        return self.stage(Stage("debounce", {"ns": nanoseconds(seconds, "debounce")}))
+        return self.stage(Stage("debounce", {"ns": positive_ns(seconds, "debounce")}))
 
-    def throttle(self, seconds: float) -> Pipeline[T]:
+    def throttle(self, seconds: Duration) -> Pipeline[T]:
         """Pass a value, then discard further values for `seconds`. Discarded values are counted as `sampled`.
 
         >>> with graph.pipe(celsius).throttle(60.0).stream() as values:
@@ -385,9 +383,9 @@ class Pipeline(Generic[T]):
 
         :raises WiringError: if `seconds` is not above 0
         """
-        return self.stage(Stage("throttle", {"ns": nanoseconds(seconds, "throttle")}))
+        return self.stage(Stage("throttle", {"ns": positive_ns(seconds, "throttle")}))
 
-    def sample(self, seconds: float | None = None, *, trigger: Route[Any] | None = None) -> Pipeline[T]:
+    def sample(self, seconds: Duration | None = None, *, trigger: Route[Any] | None = None) -> Pipeline[T]:
         """Emit the newest value at every multiple of `seconds`, or at each event of `trigger`. A value is emitted only once.
 
         >>> operator = graph.pipe(celsius).sample(trigger=ask).into(mirror)
@@ -404,7 +402,7 @@ class Pipeline(Generic[T]):
             )
         if trigger is not None:
             return self.stage(Stage("sample", ports=(Port(1, trigger),)))
-        return self.stage(Stage("sample", {"ns": nanoseconds(seconds or 0, "sample")}))
+        return self.stage(Stage("sample", {"ns": positive_ns(seconds or 0, "sample")}))
 
     # Order, duplicates and repair
 
@@ -416,19 +414,19 @@ class Pipeline(Generic[T]):
         return self.stage(Stage("dedupe", {"ids_max": ids_max}))
 
     def resequence(
-        self, *, capacity: int = 1024, wait: float | None = None, late: Route[T] | None = None
+        self, *, capacity: int = 1024, wait: Duration | None = None, late: Route[T] | None = None
     ) -> Pipeline[T]:
         """Restore the order of event numbers for each producer.
 
-        Where a number is missing, later events wait until `capacity` events are held or `wait` seconds have passed. An event
+        Where a number is missing, later events wait until `capacity` events are held or `wait` has passed. An event
         that arrives after that goes to `late` and is counted. The taint ORDER_POSSIBLY_OUT_OF_ORDER is replaced by
         ORDER_RESEQUENCED.
 
-        :param wait: seconds. None: no time limit
+        :param wait: None: no time limit
         :param late: the route for late events. None: they are only counted
         :raises WiringError: if `wait` is not above 0
         """
-        config = {"capacity": capacity, "ns": None if wait is None else nanoseconds(wait, "wait")}
+        config = {"capacity": capacity, "ns": None if wait is None else positive_ns(wait, "wait")}
         return self.stage(Stage("resequence", config, sides={"late": late} if late is not None else {}))
 
     def repair(
@@ -461,11 +459,11 @@ class Pipeline(Generic[T]):
         self,
         size: int | None = None,
         *,
-        width: int | None = None,
-        slide: int | None = None,
+        width: EventDuration | None = None,
+        slide: EventDuration | None = None,
         every: str | None = None,
         zone: str = "UTC",
-        gap: int | None = None,
+        gap: EventDuration | None = None,
         aggregate: Aggregate | Callable[[tuple[T, ...]], Any] | None = None,
         partition_by: Callable[[T], str] | Expr | None = None,
         trigger: Route[Any] | None = None,
@@ -473,11 +471,11 @@ class Pipeline(Generic[T]):
         flush: bool = False,
         event_time: Callable[[T], int] | Expr | None = None,
         watermark: Route[Any] | None = None,
-        disorder: int = 0,
-        grace: int = 0,
-        ahead_max: int | None = None,
+        disorder: EventDuration = "0s",
+        grace: EventDuration = "0s",
+        ahead_max: EventDuration | None = None,
         late: Route[T] | None = None,
-        idle: float | None = None,
+        idle: Duration | None = None,
         items_max: int = 1 << 20,
         keys_max: int = 65_536,
     ) -> Pipeline[Any]:
@@ -489,11 +487,11 @@ class Pipeline(Generic[T]):
 
         - `size`: the last `size` values. Emits a result for each value (with `full_only`: only when there are `size` values),
           or for each event of `trigger`. With `flush`, the trigger also empties the windows.
-        - `width`: windows of `width` ns of event time. A window that ends at `e` contains the times later than `e - width`
+        - `width`: windows of `width` of event time. A window that ends at `e` contains the times later than `e - width`
           and not later than `e`. Windows end at multiples of `slide` (None: of `width`).
         - `every`: calendar windows in the time zone `zone`: a number and `d`, `w`, `mo`, `q` or `y`, such as `"1d"`. They
           begin at midnight and follow the calendar: a day may have 23 or 25 hours. Each ends 1 ns before the next begins.
-        - `gap`: session windows: values that are less than `gap` ns apart. A session ends `gap` ns after its last value.
+        - `gap`: session windows: values that are less than `gap` apart. A session ends `gap` after its last value.
 
         >>> with graph.pipe(celsius).window(2, aggregate=mean(), full_only=True).stream() as means:
         ...     numbers = graph.publish_many(celsius, [20.0, 21.0, 22.0])
@@ -513,7 +511,7 @@ class Pipeline(Generic[T]):
         `width` or `gap`, or a minute.
 
         **Late events.** A value counts in each of its windows that has not fired. It also corrects windows that fired at most
-        `grace` ns ago: the corrected result has the same `time` and the next `logical_time`. If no such window is left, the
+        `grace` ago: the corrected result has the same `time` and the next `logical_time`. If no such window is left, the
         value goes to `late` and is counted as `late`.
 
         **Results.** `time` is the end of the window, and `logical_time` is the number of corrections. A window without values
@@ -526,13 +524,13 @@ class Pipeline(Generic[T]):
         :param aggregate: an aggregate, or a function of the tuple of values. None: the tuple itself
         :param partition_by: a function or expression for the partition key. None: the key of the event
         :param event_time: a function or expression for the event time in ns. None: the time of the event
-        :param disorder: how many ns an event may be behind the latest one without being late
-        :param grace: how many ns after firing a window still accepts corrections
-        :param ahead_max: a value more than this many ns ahead of the others goes to `late`, is counted as `ahead`, and does
+        :param disorder: how far an event may be behind the latest one without being late
+        :param grace: how long after firing a window still accepts corrections
+        :param ahead_max: a value further than this ahead of the others goes to `late`, is counted as `ahead`, and does
             not move the watermark. After 100 such values in a row the new time is accepted. A time within `ahead_max` of this
             machine's clock is always accepted
         :param late: the route for values that are late or too far ahead. None: they are only counted
-        :param idle: seconds without a value after which a partition (`size`) is forgotten, or a source no longer holds the
+        :param idle: the time without a value after which a partition (`size`) is forgotten, or a source no longer holds the
             watermark back
         :param items_max: the number of values held. Further values are dropped and counted, and taint the next result
             DELIVERY_DROPPED
@@ -553,7 +551,7 @@ class Pipeline(Generic[T]):
             shared["aggregate"] = aggregate.form
         if size is not None:
             if idle is not None:
-                shared["idle"] = nanoseconds(idle, "idle")
+                shared["idle"] = positive_ns(idle, "idle")
             config = {
                 "size": size,
                 "full_only": full_only,
@@ -568,7 +566,7 @@ class Pipeline(Generic[T]):
             kind = "window_time" if gap is None else "window_session"
             durations = {"width": width, "slide": slide, "gap": gap}
             extent: dict[str, Any] = {
-                name: whole_ns(ns, name) for name, ns in durations.items() if ns is not None
+                name: event_ns(ns, name) for name, ns in durations.items() if ns is not None
             }
             if gap is None:
                 extent |= {"every": every, "zone": zone}
@@ -612,7 +610,7 @@ class Pipeline(Generic[T]):
         combine: Callable[[T, Any], Any] | Expr | None = None,
         *,
         missing: str = "drop",
-        wait: float | None = None,
+        wait: Duration | None = None,
         partition_by: tuple[Expr, Expr] | bool = False,
         versioned: bool = True,
         waiting_max: int = 1024,
@@ -627,7 +625,7 @@ class Pipeline(Generic[T]):
 
         :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None: the tuple of both
         :param missing: what happens to a value while `right` has none. `drop` discards it, counted as `expired`. `wait` holds
-            it for at most `wait` seconds. `none` joins it with None
+            it for at most `wait`. `none` joins it with None
         :param partition_by: join only values with equal keys: one expression for each side, or True for the keys of the
             events
         :param versioned: False taints results DET_EXTERNAL_LOOKUP, because a replay may find another value on the right side
@@ -641,32 +639,32 @@ class Pipeline(Generic[T]):
             **partition_settings(partition_by),
         }
         if wait is not None:
-            config["wait"] = nanoseconds(wait, "wait")
+            config["wait"] = positive_ns(wait, "wait")
         stage = Stage("lookup_join", config, (Port(1, right, replay=True),))
         return self.stage(stage, *combined(combine), label="join")
 
     def interval_join(
         self,
         right: Route[Any],
-        within: int,
+        within: EventDuration,
         combine: Callable[[T, Any], Any] | Expr | None = None,
         *,
         partition_by: tuple[Expr, Expr] | None = None,
         unsafe_cross: bool = False,
         watermark: Route[Any] | None = None,
-        disorder: int = 0,
-        grace: int = 0,
-        ahead_max: int | None = None,
-        idle: float | None = None,
+        disorder: EventDuration = "0s",
+        grace: EventDuration = "0s",
+        ahead_max: EventDuration | None = None,
+        idle: Duration | None = None,
         late: tuple[Route[Any], Route[Any]] | None = None,
         items_max: int = 1 << 20,
     ) -> Pipeline[Any]:
-        """Join values with equal keys whose event times are at most `within` ns apart. Each pair is emitted once.
+        """Join values with equal keys whose event times are at most `within` apart. Each pair is emitted once.
 
-        A value is late when it is more than `within + grace` ns behind the watermark. The watermark is that of `window`, over
+        A value is late when it is more than `within + grace` behind the watermark. The watermark is that of `window`, over
         both sides. A pair has the later of its two times, whichever value arrived last.
 
-        >>> operator = graph.pipe(celsius).interval_join(offset, 1_000, max).into(mirror)
+        >>> operator = graph.pipe(celsius).interval_join(offset, "1us", max).into(mirror)
         >>> event = graph.publish(celsius, 21.0, time=5_000, key="north")
         >>> event = graph.publish(offset, 0.5, time=5_500, key="north")
         >>> graph.latest(mirror).value
@@ -683,7 +681,7 @@ class Pipeline(Generic[T]):
         """
         _, clock = event_clock(None, watermark, disorder, grace, idle, ahead_max)
         config: dict[str, Any] = {
-            "within": whole_ns(within, "within"),
+            "within": event_ns(within, "within"),
             "clock": clock,
             "unsafe_cross": unsafe_cross,
             "items_max": items_max,

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import copy
-import math
-import operator
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -17,7 +15,7 @@ from meshfold.core.operators.expressions import Aggregate, Expr
 if TYPE_CHECKING:
     from meshfold.core.model.route import Route
 
-__all__ = ("Fold", "Port", "Stage", "Stateful", "nanoseconds", "whole_ns")
+__all__ = ("Fold", "Port", "Stage", "Stateful")
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,39 +138,6 @@ class Fold(Stateful):
                 fix="restore a checkpoint of the same function",
                 item="state",
             ) from None
-
-
-def nanoseconds(seconds: float, what: str) -> int:
-    """Convert seconds to ns.
-
-    :param what: the name of the setting, for the error message
-    :raises WiringError: if the time is not above 0 or not below 10^9 s
-    """
-    ns = round(seconds * 1e9) if math.isfinite(seconds) and abs(seconds) < 1e9 else 0
-    if ns <= 0:
-        raise WiringError(
-            f"{what} cannot be {seconds} s", fix="use a time above 0 and below 10^9 s", item=what
-        )
-    return ns
-
-
-def whole_ns(given: object, what: str) -> int:
-    """Return a duration of event time as int ns.
-
-    :param what: the name of the setting, for the error message
-    :raises WiringError: if it is not an int of at most 64 bits
-    """
-    try:
-        ns = operator.index(given)  # type: ignore[arg-type] # the question is whether it has one
-    except TypeError:
-        ns = None
-    if ns is None or isinstance(given, bool) or not -(1 << 63) <= ns < 1 << 63:
-        raise WiringError(
-            f"{what}={given!r} is not a duration of event time",
-            fix=f"use ns as an int: {what}=1_000_000_000 is one second",
-            item=what,
-        )
-    return ns
 
 
 def computed(

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 __all__ = ("Schema",)
 
 T = TypeVar("T")
+#: For class methods. With `T`, pyright would take the type from the class, which has none.
+Value = TypeVar("Value")
 Old = TypeVar("Old")
 Result = TypeVar("Result")
 # The class has methods named like these types, which shadow them in its body.
@@ -159,8 +161,8 @@ class Schema(Generic[T]):
 
     @classmethod
     def json(
-        cls, of: type[T], *, name: Text | None = None, version: Integer = 1, compress: Compress = "never"
-    ) -> Schema[T]:
+        cls, of: type[Value], *, name: Text | None = None, version: Integer = 1, compress: Compress = "never"
+    ) -> Schema[Value]:
         """JSON of a dataclass, `msgspec.Struct`, `TypedDict` or pydantic model. Writers and readers validate it.
 
         Only the fields of the declared type are written, not those that a subclass adds.
@@ -234,7 +236,7 @@ class Schema(Generic[T]):
         return Schema("arrow", name=name, version=version, compress=compress, codec=ArrowCodec(schema))
 
     @classmethod
-    def of(cls, of: type[T], *, name: Text | None = None, version: Integer = 1) -> Schema[T]:
+    def of(cls, of: type[Value], *, name: Text | None = None, version: Integer = 1) -> Schema[Value]:
         """Return the schema for a Python type.
 
         >>> Schema.of(float).kind, Schema.of(dict[str, float]).kind
@@ -242,14 +244,14 @@ class Schema(Generic[T]):
 
 
         :param of: bytes, float, int, bool, str, a dataclass, `msgspec.Struct`, `TypedDict`, pydantic model or protobuf
-            message
+            message, or a list, dict or union of records
         :raises SchemaMismatch: if the type is not supported
         """
         kind = SCALARS.get(of)
         if kind is not None:
             return Schema(kind, name=name or kind, version=version)
         if hasattr(of, "DESCRIPTOR") and hasattr(of, "SerializeToString"):
-            return cast("Schema[T]", cls.protobuf(cast("Any", of), name=name, version=version))
+            return cast("Schema[Value]", cls.protobuf(cast("Any", of), name=name, version=version))
         return cls.json(of, name=name, version=version)
 
     @classmethod

@@ -8,9 +8,11 @@ subclass.
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import math
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, get_args, get_type_hints, is_typeddict
 
 import msgspec
 from meshfold._native import check_json, plain_scalar
@@ -82,11 +84,11 @@ class JsonCodec:
 
 
 def json_codec(of: Any) -> Codec:
-    """Make the codec of a type. pydantic encodes pydantic models, and msgspec all other types.
+    """Make the codec of a type. pydantic encodes the types that have one of its models, and msgspec all other types.
 
     :raises SchemaMismatch: if the type has no JSON form
     """
-    if hasattr(of, "model_validate_json"):
+    if _has_model(of, set()):
         return _pydantic(of)
     try:
         decoder = msgspec.json.Decoder(of)
@@ -106,23 +108,38 @@ def untyped_json(shape: dict[str, Any]) -> Codec:
     return JsonCodec(None, shape, _ENCODER.encode, msgspec.json.decode, _builtins)
 
 
-def _pydantic(of: Any) -> Codec:
-    from meshfold.core.schema.pydantic_model import json_schema, unwritten
+def _has_model(kind: Any, seen: set[object]) -> bool:
+    """Return whether a type is a pydantic model, or has one among its items, members or fields."""
+    if hasattr(kind, "model_validate_json"):
+        return True
+    parts = list(get_args(kind))
+    if (dataclasses.is_dataclass(kind) or is_typeddict(kind)) and kind not in seen:
+        seen.add(kind)
+        # msgspec says what is wrong with an annotation that cannot be resolved.
+        with contextlib.suppress(NameError, TypeError):
+            parts += get_type_hints(kind).values()
+    return any(_has_model(part, seen) for part in parts)
 
-    lost = list(unwritten(of))
+
+def _pydantic(of: Any) -> Codec:
+    from meshfold.core.schema.pydantic_model import adapter_of, json_schema, unwritten
+
+    name = getattr(of, "__name__", repr(of))
+    lost = list(unwritten(of, name))
     if lost:
         raise SchemaMismatch(
-            f"{of.__name__} does not keep all its fields as JSON: {'; '.join(lost[:8])}",
+            f"{name} does not keep all its fields as JSON: {'; '.join(lost[:8])}",
             fix="use plain types on a sealed route, or give the field a serializer",
             expected="fields that are written",
-            found=of.__name__,
+            found=name,
         )
+    adapter = adapter_of(of)
     return JsonCodec(
         of,
-        json_schema(of),
-        lambda value: cast("bytes", value.model_dump_json(warnings="error", by_alias=False).encode()),
-        lambda data: of.model_validate_json(data, strict=True, by_alias=False, by_name=True),
-        lambda value: value.model_dump(mode="python", warnings=False, by_alias=False),
+        json_schema(adapter),
+        lambda value: adapter.dump_json(value, warnings="error", by_alias=False),
+        lambda data: adapter.validate_json(data, strict=True, by_alias=False, by_name=True),
+        lambda value: adapter.dump_python(value, warnings=False, by_alias=False),
     )
 
 

@@ -1,4 +1,4 @@
-"""The JSON Schema of a pydantic model, and the fields that it does not write. Both are found when the schema is made."""
+"""The JSON Schema of a type with pydantic models, and the fields that it does not write. Both are found when the schema is made."""
 
 from __future__ import annotations
 
@@ -6,10 +6,20 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Annotated, Any, get_args, get_origin, get_type_hints, is_typeddict
 
-from pydantic import BaseModel, PlainSerializer, Secret, SecretBytes, SecretStr, WrapSerializer
+from meshfold.core.errors import SchemaMismatch
+from pydantic import (
+    BaseModel,
+    PlainSerializer,
+    PydanticUserError,
+    Secret,
+    SecretBytes,
+    SecretStr,
+    TypeAdapter,
+    WrapSerializer,
+)
 from pydantic.json_schema import GenerateJsonSchema
 
-__all__ = ("json_schema", "unwritten")
+__all__ = ("adapter_of", "json_schema", "unwritten")
 
 
 class _Generator(GenerateJsonSchema):
@@ -18,17 +28,33 @@ class _Generator(GenerateJsonSchema):
         return {"type": "string", "format": "decimal"}
 
 
-def json_schema(model: type[BaseModel]) -> dict[str, Any]:
-    """Return the JSON Schema of a model by the names of its fields, because it may read another alias than it writes."""
-    return model.model_json_schema(by_alias=False, schema_generator=_Generator)
+def adapter_of(kind: Any) -> TypeAdapter[Any]:
+    """Return pydantic's encoder and decoder of a type.
+
+    :raises SchemaMismatch: if it has none
+    """
+    try:
+        return TypeAdapter(kind)
+    except PydanticUserError as error:
+        raise SchemaMismatch(
+            f"{kind!r} has no JSON shape: {error.message.splitlines()[0]}",
+            fix="use only types that pydantic knows beside its models",
+            expected="a structured type",
+            found=repr(kind),
+        ) from None
 
 
-def unwritten(model: type[BaseModel]) -> Iterator[str]:
-    """Yield a description of each field that is lost when the model is written as JSON.
+def json_schema(adapter: TypeAdapter[Any]) -> dict[str, Any]:
+    """Return the JSON Schema of a type by the names of its fields, because a model may read another alias than it writes."""
+    return adapter.json_schema(by_alias=False, schema_generator=_Generator)
+
+
+def unwritten(kind: Any, name: str) -> Iterator[str]:
+    """Yield a description of each field that is lost when a type with this name is written as JSON.
 
     These are secrets without a serializer, and required fields that are excluded.
     """
-    yield from _inside(model, model.__name__, set())
+    yield from _inside(kind, name, set())
 
 
 def _inside(kind: Any, path: str, seen: set[Any]) -> Iterator[str]:

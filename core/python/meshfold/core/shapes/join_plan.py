@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from meshfold._native import operators
+from meshfold.core.durations import EventDuration
 from meshfold.core.errors import WiringError
 from meshfold.core.links.link import Link
 from meshfold.core.model.route import Route, route
@@ -159,7 +160,7 @@ class JoinPlan:
         left: JoinInput,
         right: JoinInput,
         *,
-        within: int | None,
+        within: EventDuration | None,
         partitions: int,
     ) -> None:
         self.name = name
@@ -268,7 +269,7 @@ def _carried(left: JoinInput, right: JoinInput) -> None:
             )
 
 
-def _choose(left: JoinInput, right: JoinInput, within: int | None) -> tuple[str, str]:
+def _choose(left: JoinInput, right: JoinInput, within: EventDuration | None) -> tuple[str, str]:
     """Choose the cheapest correct kind of join, and return it with the reason.
 
     :raises WiringError: if no kind of join is correct

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from meshfold.core.concurrency.async_functions import require_plain
+from meshfold.core.durations import Duration, EventDuration, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.flow.connections import connect
 from meshfold.core.kernel.edge import Edge
@@ -76,7 +77,7 @@ class Shapes:
         sink: Route[T],
         *,
         order: FanInOrder,
-        wait: float = 1.0,
+        wait: Duration = 1.0,
         budget: int = BUDGET_EVENTS,
         late: Route[T] | None = None,
         name: str | None = None,
@@ -90,12 +91,12 @@ class Shapes:
           are refused and counted. Of more than 65,536 keys, the one without an event for the longest time is forgotten.
         - `unsafe`: in the order of arrival, tainted ORDER_POSSIBLY_OUT_OF_ORDER.
 
-        :param wait: seconds
         :param budget: the number of events that may wait. Beyond that, the first in order is emitted early, with a taint
         :param late: the route for late events. None: they are only counted
         :raises SchemaMismatch: if a source has another schema than the sink
         :raises WiringError: for an unknown order, for no sources or more than 64, or if it would close a cycle
         """
+        wait = to_seconds(wait, "wait")
         _some(sources, "sources")
         for source in sources:
             require_same_schema(source, sink, _ONE_SCHEMA)
@@ -109,16 +110,17 @@ class Shapes:
         sources: Sequence[Route[T]],
         sink: Route[T],
         *,
-        skew: float,
+        skew: Duration,
         budget: int = BUDGET_EVENTS,
         late: Route[T] | None = None,
     ) -> Operator:
         """Merge routes by device time: `fan_in` in `timestamp` order. The counterpart of `scatter`.
 
-        :param skew: how many seconds a source may be behind the others before they stop waiting for it
+        :param skew: how far a source may be behind the others before they stop waiting for it
         :raises SchemaMismatch: as `fan_in`
         :raises WiringError: as `fan_in`
         """
+        skew = to_seconds(skew, "skew")
         return self.fan_in(
             sources, sink, order="timestamp", wait=skew, budget=budget, late=late, name=f"gather {sink.text}"
         )
@@ -161,7 +163,7 @@ class Shapes:
         result: Route[Any],
         *,
         threshold: int,
-        timeout: float,
+        timeout: Duration,
         timed_out: Route[int] | None = None,
         by: Literal["correlation", "key"] = "correlation",
         name: str | None = None,
@@ -177,6 +179,7 @@ class Shapes:
         :raises SchemaMismatch: if a member has another schema than `result`
         :raises WiringError: for no members or more than 64, for a threshold above their number, or if it would close a cycle
         """
+        timeout = to_seconds(timeout, "timeout")
         _some(members, "members")
         for member in members:
             require_same_schema(member, result, _ONE_SCHEMA)
@@ -197,7 +200,7 @@ class Shapes:
         done: Route[Any],
         *,
         policy: Ack | int,
-        timeout: float,
+        timeout: Duration,
         failed: Route[int] | None = None,
     ) -> list[Edge]:
         """Copy each event to every replica, and publish on `done` when enough replicas have acknowledged it.
@@ -231,7 +234,7 @@ class Shapes:
         left: JoinInput,
         right: JoinInput,
         *,
-        within: int | None = None,
+        within: EventDuration | None = None,
         partitions: int = 16,
     ) -> JoinPlan:
         """Choose how to join two routes. The result is the first of these that is correct for the inputs:
@@ -244,7 +247,7 @@ class Shapes:
         `plan.install(combine, sink)` runs the join. `plan.explain()` returns the choice, its reason and the distribution of
         the keys.
 
-        :param within: how many ns of event time matching values may be apart. None: join the latest values of both sides
+        :param within: how far in event time matching values may be apart. None: join the latest values of both sides
         :param partitions: the number of partitions of a new partitioning
         :raises WiringError: if the clock domains differ, both sides are unbounded, or their keys cannot be aligned
         """

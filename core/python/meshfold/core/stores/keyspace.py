@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, Self, TypeAlias
 from meshfold._native import KeyspaceBase
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import TooLarge, VersionConflict
+from meshfold.core.formats import Format
 
 __all__ = ("Entry", "Key", "Keyspace", "Transaction")
 
@@ -26,6 +27,8 @@ Key: TypeAlias = Part | tuple[Part, ...]
 _PAGE_ROWS: Final = 256
 #: Largest number of changes in one transaction.
 CHANGES_MAX: Final = 65_536
+#: The key of the format's version, as a big-endian number. A file without it has version 1.
+VERSION_KEY: Final = "\0format-version"
 
 
 class Entry(NamedTuple):
@@ -44,11 +47,17 @@ class Keyspace(Closing):
     :param path: the file; created if it does not exist
     :raises StoreUnavailable: if another process has it open, or the system refuses access
     :raises StoreDamaged: if the file is not a keyspace
+    :raises NewerFormat: if a newer version has written it
     """
 
     def __init__(self, path: PathLike[str] | str) -> None:
         self._base = KeyspaceBase(path)
         self._prefix: tuple[Part, ...] = ()
+        try:
+            Format.KEYSPACE.check(int.from_bytes(self.get(VERSION_KEY) or b"\x01"), self.path)
+        except BaseException:
+            self.close()
+            raise
 
     @property
     def path(self) -> Path:

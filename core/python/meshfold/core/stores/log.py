@@ -7,15 +7,18 @@ cut off and reported, from damage, which is an error (`core/stores/src/segment.r
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from os import PathLike
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Self, TypeVar
 
 from meshfold._native import EventLogBase, attach_queue, derive_all
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import StoreUnavailable
+from meshfold.core.formats import Format
 from meshfold.core.kernel.edge import Edge
 from meshfold.core.kernel.failures import report_failure
 from meshfold.core.model.event import Event
@@ -56,6 +59,16 @@ class Replay:
     missing: tuple[int, int] | None
 
 
+def _check_format(folder: Path) -> None:
+    """Refuse a newer log before the engine takes it over, or calls it damaged. Other faults are left to the engine."""
+    with contextlib.suppress(OSError, ValueError):
+        for path in sorted(folder.glob("*.log"))[-1:]:
+            with path.open("rb") as file:
+                head = file.read(8)
+            if head.startswith(b"MFLOG"):
+                Format.EVENT_LOG.check(int(head[5:]), path)
+
+
 class EventLog(EventLogBase, Closing, Generic[T]):
     """The events of a route, stored durably in a directory.
 
@@ -67,6 +80,7 @@ class EventLog(EventLogBase, Closing, Generic[T]):
     :raises StoreUnavailable: if another writer has it open, or the system refuses access
     :raises StoreDamaged: if acknowledged records are damaged or missing
     :raises SchemaMismatch: if the log was made with another schema
+    :raises NewerFormat: if a newer version has written it
     """
 
     route: Route[T]
@@ -82,6 +96,7 @@ class EventLog(EventLogBase, Closing, Generic[T]):
     ) -> Self:
         schema = route.schema
         how = "take_over" if take_over and mode == "write" else mode
+        _check_format(Path(path))
         self: Self = super().__new__(cls, path, schema.id, schema.version, schema.name, how, segment_bytes)
         self.route = route
         return self

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from meshfold._native import route_of
 from meshfold.core.errors import SchemaMismatch, StoreDamaged, WiringError
+from meshfold.core.formats import Format
 from meshfold.core.model.address import Address
 from meshfold.core.model.failure_policy import Retry
 from meshfold.core.model.route import Route
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
 
 __all__ = ("KeptWrites",)
 
-_VERSION: Final = 1
 _Mark = tuple[bytes, bytes, int]
 #: Fields with a route, which is stored as its address and the id of its schema.
 _ROUTES: Final = ("target", "after_ack", "ack_route", "dead_letter")
@@ -88,11 +88,12 @@ class KeptWrites:
         """
         writes: list[GuardedWrite[Any]] = []
         for entry in self._store.scan("write"):
+            Format.GUARDED_WRITE.check_record(entry.value, self._store.path)
             try:
                 kept = msgspec.msgpack.decode(entry.value, type=Kept)
             except msgspec.MsgspecError:
                 kept = None
-            if kept is None or kept.version != _VERSION:
+            if kept is None or kept.version != Format.GUARDED_WRITE.version:
                 raise StoreDamaged(
                     "the stored data is not a guarded write",
                     fix="restore the file from a backup, or start with a new one",
@@ -134,7 +135,7 @@ def _packed(write: GuardedWrite[Any], sending: bool) -> Kept:
     if write.watermark is not None:
         r, least = write.watermark
         fields["watermark"] = r.address, r.schema.id, least
-    return Kept(version=_VERSION, sending=sending, **fields)
+    return Kept(version=Format.GUARDED_WRITE.version, sending=sending, **fields)
 
 
 def _unpacked(number: int, kept: Kept, route_at: Callable[[str, bytes], Route[Any]]) -> GuardedWrite[Any]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 from meshfold._native import declare
 from meshfold.core.concurrency.async_functions import require_plain
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.envelope import Envelope
@@ -227,7 +228,7 @@ class Writes:
         writes: Iterable[Route[Any]],
         step: Callable[[Frame], Mapping[Route[Any], Any]],
         missing: Missing = "skip",
-        max_age: float | None = None,
+        max_age: Duration | None = None,
     ) -> ControlLoop:
         """Make a control loop. Run it with its method `run`, or let it `follow` an epoch route.
 
@@ -238,6 +239,7 @@ class Writes:
         :param max_age: seconds after which an input is too old, for `missing="expire"`
         :raises WiringError: if a loop with this name exists, or `missing` is unknown
         """
+        max_age = None if max_age is None else to_seconds(max_age, "max_age")
         require_plain("a control loop", step)
         check_choice("policy", missing, get_args(Missing))
         if name in self._state.loops:

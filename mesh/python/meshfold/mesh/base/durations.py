@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import re
-
+from meshfold.core.durations import text_ns
 from meshfold.core.errors import ConfigError
 
 __all__ = ("duration_text", "parse_duration")
 
-_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 DURATION_S_MAX = 366 * 86_400.0
 
 
@@ -17,8 +15,7 @@ def parse_duration(text: str, option: str, *, most_s: float = DURATION_S_MAX) ->
 
     :raises ConfigError: if it is invalid, zero, or longer than `most_s`
     """
-    match = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d)", text)
-    seconds = float(match[1]) * _UNITS[match[2]] if match else 0.0
+    seconds = (text_ns(text) or 0) / 1e9
     if not 0 < seconds <= most_s:
         raise ConfigError(
             f"{option} {text!r} is not a duration",

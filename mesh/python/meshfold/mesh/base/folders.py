@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO, Final, Self
 
 from meshfold.core.errors import ConfigError
+from meshfold.core.formats import VERSION_FILE, Format
 from meshfold.mesh.base.files import leads_outside
 from meshfold.mesh.base.forks import register_after_fork
 
@@ -20,7 +21,7 @@ __all__ = ("FolderLock", "check_links", "is_trusted", "state_folder", "taking_tu
 
 #: A folder with one of these files is a state folder.
 OURS: Final = frozenset(
-    {"lock", "context.json", "authority", "member.json", "join.body", "identity", "root.key"}
+    {"lock", "context.json", "authority", "member.json", "join.body", "identity", "root.key", VERSION_FILE}
 )
 #: Entries of an empty file system.
 IGNORED: Final = frozenset({"lost+found"})
@@ -35,6 +36,7 @@ def state_folder(path: Path, option: str = "--dir") -> Path:
 
     :raises ConfigError: if it has other files, cannot be read, belongs to another user, has a symbolic link that leads out of it,
         or the path has characters that the shell should have replaced
+    :raises NewerFormat: if a newer version has written it
     """
     text = str(path)
     if text.startswith("~") or "$" in text or "\0" in text:
@@ -44,6 +46,7 @@ def state_folder(path: Path, option: str = "--dir") -> Path:
             item=option,
         )
     absolute = Path(os.path.abspath(path))
+    Format.STATE_FOLDER.check_folder(absolute)
     try:
         entries = [entry for entry in os.scandir(absolute) if entry.name not in IGNORED]
         _check_owners(absolute, entries, option)

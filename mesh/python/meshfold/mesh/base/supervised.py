@@ -59,6 +59,10 @@ class Supervised:
             self._state = "ready"
             self._decided.set()
 
+    def _stop_waiting(self) -> None:
+        """Let `ready` return while it is still starting."""
+        self._decided.set()
+
     def _become_closed(self) -> None:
         self._state = "closed"
         self._decided.set()

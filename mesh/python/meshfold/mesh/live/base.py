@@ -41,6 +41,8 @@ class Bridge(Supervised, ABC):
     def ready(self, timeout: float = 5.0) -> Reply[Bridge]:
         """Wait until the bridge can move events: `await bridge.ready()`, or `.result()` outside the node's event loop.
 
+        A shared route does not wait for a mesh that is away. It takes events, and they wait as its contract says.
+
         :param timeout: seconds
         :raises TransportTimeout: if it is not ready in time
         :raises WiringError: if it was closed

@@ -8,7 +8,6 @@ fetched again. They may arrive after newer events of other keys, so they get the
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import DecodeError, FrameRejected, MeshfoldError, SchemaMismatch, TaintExceeded
+from meshfold.core.logs import get_logger
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.live.retained_client import Retained
 from meshfold.security import Opened
@@ -30,7 +30,7 @@ RETRY_S: Final = 1.0
 #: Incarnations that are tracked: as many as an inlet tracks.
 INCARNATIONS_MAX: Final = 256
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class Producer(NamedTuple):

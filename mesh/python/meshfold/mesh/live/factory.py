@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final, Literal
 
 from meshfold.consensus import Fence
@@ -99,7 +100,6 @@ class BridgeFactory:
             [flow, configured.sources.get(route), configured.default, DEFAULT_FLOW, builtin_policy(route)]
         )
         self._trust.require(Action.OWN, route)
-        self._policy_sync.require_fresh()
         self._bridges.check_room_to_share(route)
         if not stored and route.addr.layer != "internal":
             self._schemas.admit(route)
@@ -155,10 +155,10 @@ class BridgeFactory:
             )
         self._bridges.stored.pop(route.address, None)
         trust.require(Action.META_READ, route)
-        self._policy_sync.require_fresh()
-        may_open = trust.book.probe(self._me.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
-        form: Literal["d", "m"] = "d" if may_open else "m"
+        form: Literal["d", "m"] = "d" if trust.allows(Action.PAYLOAD_OPEN, route) else "m"
         self._bridges.check_room_to_read(route)
+        # So the key is here before the first frame, also if no voter runs by then.
+        self._scope.call_soon_threadsafe(partial(self._trust.wildcard_routes.want, form, route.addr))
         bridge = IncomingBridge(
             self._me,
             trust,

@@ -6,14 +6,13 @@ import inspect
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any, Final, get_args, get_origin
 
 from meshfold.core import Event, Retry
 from meshfold.core.concurrency.async_functions import is_async
-from meshfold.core.errors import ConfigError, WiringError
+from meshfold.core.durations import Duration, to_seconds
+from meshfold.core.errors import WiringError
 from meshfold.core.model.failure_policy import plain_retry
-from meshfold.mesh.base.durations import parse_duration
 
 __all__ = ("HandlerSpec",)
 
@@ -46,7 +45,7 @@ class HandlerSpec:
         concurrency: int,
         retry: Retry | None,
         batch: int | None,
-        linger: float | str | timedelta | None,
+        linger: Duration | None,
     ) -> HandlerSpec:
         """Check the arguments of `Node.on`.
 
@@ -83,12 +82,8 @@ def _check_number(option: str, number: object, most: int) -> None:
         raise WiringError(f"a handler cannot have {option}={number!r}", fix=f"use 1 to {most}", item=option)
 
 
-def _seconds(linger: float | str | timedelta | None) -> float:
-    try:
-        seconds = parse_duration(linger, "linger") if isinstance(linger, str) else linger or 0.0
-    except ConfigError as error:
-        raise WiringError(error.what, fix=error.fix, item="linger") from None
-    seconds = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
+def _seconds(linger: Duration | None) -> float:
+    seconds = to_seconds(linger or 0.0, "linger")
     if not 0 <= seconds <= LINGER_S_MAX:
         raise WiringError(
             f"a handler cannot have linger={linger!r}", fix="use at most an hour", item="linger"

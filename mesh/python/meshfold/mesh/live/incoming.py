@@ -123,9 +123,10 @@ class IncomingBridge(Bridge):
             reject=reject,
         )
         self._scope.defer(self._close)
-        self._scope.spawn_threadsafe("subscribing", self._subscribe)
+        self._scope.spawn_threadsafe("subscribing", partial(self._subscribe, policy_sync))
 
-    async def _subscribe(self) -> None:
+    async def _subscribe(self, policy_sync: PolicySync) -> None:
+        await policy_sync.wait_until_online()
         subject = self._connection.subjects.route_any_site(self.form, self.route.addr)
         self._subscription = await self._connection.transport.subscribe(subject, self._on_arrival)
         self._subscribed_ms = self._clock.mono_ms()

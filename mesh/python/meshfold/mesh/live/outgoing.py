@@ -130,6 +130,10 @@ class OutgoingBridge(Bridge):
     async def _run(self, connection: BrokerConnection, announcer: Announcer) -> None:
         """Before the first frame: the broker allows it, readers know the owner, and a shreddable route has keys of its own."""
         self._loop_thread = get_ident()
+        if not self._rule.policy_sync.is_online:
+            # The program goes on, and its events wait in the queue, as in any outage.
+            self._stop_waiting()
+            await self._rule.policy_sync.wait_until_online()
         if self._write_server is not None:
             # Writers send their requests as soon as the route is announced.
             await connection.wait_for_login()

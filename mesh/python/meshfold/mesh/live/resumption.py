@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from typing import Final
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import Subtasks, all_of
 from meshfold.core.errors import MeshfoldError, TransportClosed, TransportTimeout
+from meshfold.core.logs import get_logger
 from meshfold.core.ports import TransportEvent
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.catch_up import Producer
@@ -40,7 +40,7 @@ PAUSE_S: Final = 0.1
 #: Seconds that a stopping node with readers waits for its connection.
 CLOSE_S: Final = 3.0
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 #: The last event of each route at one reader, by `FORM ADDRESS`.
 _Positions = dict[str, int]

@@ -20,7 +20,7 @@ class SealingRule:
 
     def __init__(self, keyring: Keyring, policy_sync: PolicySync, voter_client: VoterClient) -> None:
         self._keyring = keyring
-        self._policy_sync = policy_sync
+        self.policy_sync = policy_sync
         self._voter_client = voter_client
         #: the grace periods of routes that have their own, by address
         self._grace_ms: dict[str, int] = {}
@@ -45,7 +45,7 @@ class SealingRule:
 
     def in_grace(self, route: Route[Any]) -> bool:
         """Whether a voter confirmed the policy within the grace period of the mesh, and that of the route."""
-        return self._policy_sync.may_send(self._grace_ms.get(route.address))
+        return self.policy_sync.may_send(self._grace_ms.get(route.address))
 
     def may_seal(self, route: Route[Any], at_ms: int) -> bool:
         """Whether a frame may be sealed at a time: the policy is not too old, and the keys of its epoch are here."""
@@ -58,13 +58,13 @@ class SealingRule:
         if revision == keyring.revision and from_ms <= at_ms < until_ms:
             return True
         if self._misses_own_keys(route):
-            self._policy_sync.request_keys()
+            self.policy_sync.request_keys()
             return False
         try:
             for key_class in ("m", "d"):
                 keyring.key_for(key_class, route.addr, at_ms)
         except KeyMissing:
-            self._policy_sync.request_keys()
+            self.policy_sync.request_keys()
             return False
         self._keyed[route.addr.text] = keyring.revision, *keyring.epochs.span(route.addr.tokens, at_ms)[1:]
         return True

@@ -7,7 +7,6 @@ thread, followed by a signed head, and once more at the end.
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections import Counter, OrderedDict
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import uninterrupted
+from meshfold.core.logs import get_logger
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.security import AuditChain, AuditReport, NodeKeys, read_audit
 
@@ -33,7 +33,7 @@ PENDING_EACH_MAX: Final = 128
 TAIL_MAX: Final = 2000
 TAIL_BYTES_MAX: Final = 700 * 1024
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class _Entry(NamedTuple):

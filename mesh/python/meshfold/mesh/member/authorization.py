@@ -6,13 +6,13 @@ KEY_ADMIN on `>`.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Iterable
 from typing import Final
 
 from meshfold.core import Address
 from meshfold.core.errors import GrantDenied
 from meshfold.core.model.registry import Action
+from meshfold.mesh.rules.verbs import advice
 from meshfold.security import Grant, GrantBook, Identity
 from meshfold.security.capability import matches, pattern_covers
 
@@ -90,7 +90,7 @@ def missing_grant(member: Identity, action: Action, pattern: str, to: str) -> Gr
     """Return the error for a member that may not do `to`. `pattern` is empty if a grant for any route would do."""
     return GrantDenied(
         f"{member.name} may not {to}: it holds no grant with {action.name}{pattern and f' on {pattern}'}",
-        fix=f"issue one: meshfold grant issue {member.name} {shlex.quote(pattern or 'ROUTE')} --action {action.name}",
+        fix=advice(member.name, action, pattern),
         principal=member.name,
         action=action.name,
         route=pattern,

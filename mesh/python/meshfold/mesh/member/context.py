@@ -7,24 +7,24 @@ still runs. It names the folder of the mesh's authority, so whoever can read tha
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
-import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from meshfold.core.errors import ConfigError
+from meshfold.core.errors import ConfigError, NewerFormat, StoreDamaged
+from meshfold.core.formats import Format
+from meshfold.core.logs import get_logger
 from meshfold.mesh.base.files import read_named
 from meshfold.mesh.base.folders import is_trusted, user_folder
-from meshfold.mesh.transport import Login
+from meshfold.mesh.transport import Login, TlsFiles
 
 __all__ = ("Context", "contexts_dir")
 
 FILE_BYTES_MAX = 1024 * 1024
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 def contexts_dir() -> Path | None:
@@ -78,7 +78,10 @@ class Context:
     embedded: bool = False
     #: a login for servers that do not know the JWTs of this mesh, and TLS; neither is in the file
     login: Login | None = None
-    tls: ssl.SSLContext | None = None
+    tls: TlsFiles | None = None
+    #: the app that runs on the node and its version, for `meshfold status`; neither is in the file
+    app: str = ""
+    app_version: str = ""
 
     @property
     def path(self) -> Path:
@@ -102,6 +105,7 @@ class Context:
         )
         record["voters"] = [voter.hex() for voter in self.voters]
         try:
+            Format.STATE_FOLDER.mark_folder(self.state_dir)
             fresh = self.path.with_suffix(".new")
             fresh.touch(mode=0o600)
             fresh.write_bytes(msgspec.json.encode(record))
@@ -148,6 +152,7 @@ class Context:
 
         :param which: a path or the name of a mesh; None takes the one that runs on this machine
         :raises ConfigError: if there is none, several meshes match, or the file cannot be used
+        :raises NewerFormat: if a newer version has written its folder
         """
         if which is not None and ("/" in str(which) or Path(which).suffix == ".json"):
             return cls._read(Path(which))
@@ -195,6 +200,8 @@ class Context:
             except (ConfigError, FileNotFoundError, ProcessLookupError):
                 with contextlib.suppress(OSError):
                     link.unlink()
+            except (NewerFormat, StoreDamaged) as error:
+                _log.warning("%s is not used: %s", link, error)
             except PermissionError:
                 continue
             else:
@@ -204,6 +211,7 @@ class Context:
     @classmethod
     def _read(cls, path: Path) -> Context:
         try:
+            Format.STATE_FOLDER.check_folder(Path(os.path.realpath(path)).parent)
             record = msgspec.json.decode(read_named(path, FILE_BYTES_MAX, str(path)), type=_File)
             folder = path.resolve().parent
             if record.member:

@@ -1,14 +1,15 @@
 """The members of the mesh as this node knows them: verified identities, and the last heartbeat of each.
 
-Invariants: an identity is added only after the signature of a pinned issuer was verified; the table is bounded; a member is
+Invariants: an identity is added only after the signature of a pinned issuer was verified, or from the control log; the table is bounded; a member is
 alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and was not its last one.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from typing import Protocol
 
 from msgspec import structs
 
@@ -16,6 +17,7 @@ from meshfold.core.errors import FrameRejected
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.protocol.records import Difference, Heartbeat
 from meshfold.security import Identity, IssuerCertificate, Trust, WrapRecord
+from meshfold.security.identity import SKEW_MS
 
 __all__ = ("Directory", "Member")
 
@@ -53,6 +55,18 @@ class _Seen:
     routes_mono_ns: int
 
 
+class MemberRecords(Protocol):
+    """What the control log says of members."""
+
+    def by_tag(self, tag: bytes) -> Identity | None:
+        """The newest identity of a member."""
+        ...
+
+    def is_retired(self, node_pub: bytes) -> bool:
+        """Whether a key was ever retired."""
+        ...
+
+
 class Directory:
     """Identities by tag, and the last heartbeat of each.
 
@@ -62,12 +76,14 @@ class Directory:
     def __init__(self, trust: Trust, clock: HybridClock) -> None:
         self._foreign: dict[bytes, str] = {}
         self.trust = trust
+        #: when the term of each issuer ends, in ms since 1970, by each of its two keys. `KnownVoters` sets it
+        self.terms: Mapping[bytes, int] = {}
         self._clock = clock
         self._identities: dict[bytes, Identity] = {}
         self._pinned: set[bytes] = set()
         self._revoked = frozenset[bytes]()
-        #: at a voter: whether the control log has this very record. It then counts though its issuer does not any more.
-        self.is_recorded: Callable[[Identity], bool] = lambda identity: False
+        #: the members in the control log; None unless this node is a voter
+        self.recorded: MemberRecords | None = None
         self._seen: dict[bytes, _Seen] = {}
         self._wraps: dict[bytes, WrapRecord] = {}
         #: the nodes whose last heartbeat names a route: by address its owners, by `FORM ADDRESS` its users; with since when, in ms
@@ -90,11 +106,11 @@ class Directory:
         return self._identities[identity.tag]
 
     def add_certificates(self, raws: Iterable[bytes]) -> None:
-        """Trust further issuers. Certificates that are invalid, expired or revoked are left out."""
+        """Trust further issuers. Certificates that are invalid or revoked are left out."""
         for raw in sorted(set(raws).difference(self.trust.certificates)):
             with contextlib.suppress(FrameRejected):
                 if IssuerCertificate.parse(raw).identity_pub not in self._revoked:
-                    self.trust = self.trust.with_certificates((raw,), self._clock.now_ms())
+                    self.trust = self.trust.with_certificates((raw,))
 
     def revoke_issuers(self, revoked: frozenset[bytes]) -> None:
         """Stop trusting the issuers whose keys are among the revoked ones."""
@@ -107,13 +123,15 @@ class Directory:
 
     def _issuers_for(self, identity: Identity, now_ms: int) -> frozenset[bytes]:
         """The keys that may have signed an identity. Only the certificate that it names is verified."""
-        if self.is_recorded(identity):
-            return frozenset({identity.issuer_pub})
+        if now_ms > self.terms.get(identity.issuer_pub, 0) + SKEW_MS:
+            return frozenset({self.trust.identity_root})
         named = tuple(raw for raw in self.trust.certificates if identity.issuer_pub in raw)
-        return replace(self.trust, certificates=named).issuers(now_ms)
+        return replace(self.trust, certificates=named).issuers()
 
     def admit(self, raw: bytes) -> Identity:
         """Verify and add an identity record (ID1). Return the newest identity of that node.
+
+        A voter knows a member by its key. If the record or its issuer has ended, the one in the control log counts instead.
 
         :raises FrameRejected: if it is malformed, of another mesh, not signed by a pinned issuer, expired, or has the tag of
             another key; with reason `limit` if the table is full
@@ -128,13 +146,11 @@ class Directory:
                 cluster=self.trust.cluster, issuers=self._issuers_for(identity, now_ms), now_ms=now_ms
             )
         except FrameRejected as error:
-            # The certificate of an issuer expires, too: the reason is `root` then.
-            pinned = (
-                known is not None and identity.tag in self._pinned and identity.node_pub == known.node_pub
-            )
-            if known is None or not pinned or error.reason not in ("time", "root"):
+            # The term of an issuer ends, too: the reason is `root` then.
+            stand_in = self._stand_in(identity) if error.reason in ("time", "root") else None
+            if stand_in is None:
                 raise
-            return known
+            identity = stand_in
         if known is not None and known.node_pub != identity.node_pub:
             raise FrameRejected("member", "two keys with one tag")
         if known is not None and identity.not_before_ms < known.not_before_ms:
@@ -147,6 +163,14 @@ class Directory:
             identity = replace(identity, wrap_pub=wrap.wrap_pub)
         self._identities[identity.tag] = identity
         return identity
+
+    def _stand_in(self, ended: Identity) -> Identity | None:
+        """The identity that counts for the key of one that has ended: a pinned one, or the one in the control log."""
+        if ended.tag in self._pinned:
+            other: Identity | None = self._identities[ended.tag]
+        else:
+            other = self.recorded.by_tag(ended.tag) if self.recorded is not None else None
+        return other if other is not None and other.node_pub == ended.node_pub else None
 
     def take_wrap(self, tag: bytes, raw: bytes) -> None:
         """Use a node's newer wrapping key from now on. An older record is ignored.

@@ -31,8 +31,10 @@ from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.security import PolicyRecord
 from meshfold.security.policy_record import GRACE_MS_MIN
 
-__all__ = ("PolicySync",)
+__all__ = ("OTHER_LIFE", "PolicySync")
 
+#: The problem that another process runs as this node. The decision about the copies ends it.
+OTHER_LIFE: Final = "other life"
 TICK_S: Final = 1.0
 #: Seconds between two requests for missing keys.
 REQUEST_KEYS_S: Final = 0.25
@@ -76,6 +78,8 @@ class PolicySync:
         self.refresh_needed = asyncio.Event()
         #: set when keys are missing or the policy is late; `KeyRelay` clears it
         self.keys_wanted = asyncio.Event()
+        trust.wildcard_routes.refresh = partial(scope.call_soon_threadsafe, self.refresh_needed.set)
+        sealing.keyring.on_missing = trust.wildcard_routes.want
         self._listeners: list[Callable[[PolicyRecord], None]] = []
         self._requested_ms = 0
         self._wall_offset_ms = me.clock.now_ms() - me.clock.mono_ms()
@@ -83,7 +87,10 @@ class PolicySync:
         self._erasing = frozenset[str]()
         #: when the replaced wrapping key is dropped, by the monotonic clock
         self._old_wrap_ends_ms: int | None = None
-        self.subscriptions: tuple[Subscribed, ...] = ()
+        self.subscriptions: list[Subscribed] = []
+        #: set, and cleared at once, when `is_online` may have become true
+        self._may_be_online = asyncio.Event()
+        connection.transport.on_event(lambda event: self._wake_waiting())
 
     def on_policy(self, listener: Callable[[PolicyRecord], None]) -> None:
         """Call `listener` with each newer policy, after it was applied here."""
@@ -136,14 +143,14 @@ class PolicySync:
             self._records.problems.report(f"file {path}", f"{path} cannot be written: {error.strerror}")
 
     async def start(self) -> None:
-        """Subscribe to key packets and policy."""
+        """Subscribe to key packets and policy. It may be called again after an error."""
         subjects = self._connection.subjects
         transport = self._connection.transport
         own = subjects.node("k", self._me.identity.tag)
-        self.subscriptions = (
-            await transport.subscribe(own, self._on_packet),
-            await transport.subscribe(subjects.every("p"), self._on_policy),
-        )
+        wanted = ((own, self._on_packet), (subjects.every("p"), self._on_policy))
+        for subject, handler in wanted[len(self.subscriptions) :]:
+            self.subscriptions.append(await transport.subscribe(subject, handler))
+        self._wake_waiting()
         self._scope.every("doing what is due", TICK_S, self._tick, at_once=False)
 
     def _tick(self) -> None:
@@ -207,13 +214,16 @@ class PolicySync:
         """Apply a policy record if it is newer than the one in force.
 
         :param fresh: whether it answers a query with a nonce of ours
-        :param confirms: whether it comes from a voter, so that the grace period begins again
+        :param confirms: whether it comes from a voter, so that the grace period begins again. A voter whose term has
+            ended does not count: it may be a stolen one
         :raises FrameRejected: as `PolicyKeeper.take`; nothing changed then
         """
         policy = self._trust.policy
         was_stalled = not self.may_send(GRACE_MS_MIN)
+        confirms = confirms and self._trust.known_voters.in_term(self._me.clock.now_ms())
         newer = policy.take(raw, self._me.clock.mono_ms(), fresh=fresh, confirms=confirms)
         self.saved_keys.confirmed()
+        self._wake_waiting()
         if newer:
             self._apply(policy.record)
         elif was_stalled:
@@ -230,6 +240,9 @@ class PolicySync:
             sealing.keyring.erase()
         self._trust.directory.revoke_issuers(record.revoked)
         sealing.opener.starts.decide(record.decided)
+        own = self._me.identity.tag
+        if any(tag == own for tag, _ in record.decided) and own not in self._trust.starts.fenced:
+            self._records.problems.clear(OTHER_LIFE)
         self._erase_shredded(record)
         self._notify(record)
         self.pending.release()
@@ -262,10 +275,24 @@ class PolicySync:
         state = self._me.store.restart_state
         fresh = names - state.shredded()
         if fresh:
-            wrap = state.rotate_wrap(self._me.keys, self._me.identity)
-            self._scope.call_soon_threadsafe(partial(self._on_wrap_replaced, wrap.raw))
+            self._replace_wrap()
             state.note_shredded(fresh)
         self._scope.call_soon_threadsafe(partial(self._on_erased, names))
+
+    def replace_lost_wrap(self) -> None:
+        """Announce a new wrapping key soon, because others use one that this node does not have.
+
+        That is so if it was restored from an image, and has replaced its key after the image was taken.
+        """
+        state = self._me.store.restart_state
+        if state.writer is not None and self._old_wrap_ends_ms is None:
+            self._old_wrap_ends_ms = self._me.clock.mono_ms() + int(WRAP_OVERLAP_S * 1000)
+            state.writer.run(state.folder / "wrap", self._replace_wrap)
+
+    def _replace_wrap(self) -> None:
+        """Runs in the thread of the writer."""
+        wrap = self._me.store.restart_state.rotate_wrap(self._me.keys, self._me.identity)
+        self._scope.call_soon_threadsafe(partial(self._on_wrap_replaced, wrap.raw))
 
     def _announce_wrap(self, record: bytes) -> None:
         """Have messages to this node sealed to its newest wrapping key. A voter also sends key packets to itself."""
@@ -300,8 +327,27 @@ class PolicySync:
         """Whether bridges may send: a voter confirmed the policy within the grace period, and within `limit_ms`."""
         return self._trust.policy.in_grace(self._me.clock.mono_ms(), limit_ms) or not self._trust.voters
 
+    @property
+    def is_online(self) -> bool:
+        """Whether bridges can begin: the node has reached its mesh, is connected, and is within the grace period."""
+        return bool(self.subscriptions) and self._connection.transport.connected and self.may_send()
+
+    @property
+    def hears_voters(self) -> bool:
+        """Whether the node is online, and an answer of the voters can be expected."""
+        return self._trust.policy.was_confirmed and self.is_online and self.may_send(POLICY_LATE_MS)
+
+    async def wait_until_online(self) -> None:
+        """Return when `is_online` is true."""
+        while not self.is_online:
+            await self._may_be_online.wait()
+
+    def _wake_waiting(self) -> None:
+        self._may_be_online.set()
+        self._may_be_online.clear()
+
     def require_fresh(self) -> None:
-        """Return if new bridges may be opened.
+        """Return if something may be sent.
 
         :raises NoQuorum: if no voter confirmed the policy within the grace period
         """

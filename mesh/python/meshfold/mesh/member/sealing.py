@@ -15,6 +15,7 @@ from meshfold.security import (
     Sealer,
 )
 from meshfold.security.channel_table import ChannelTable
+from meshfold.security.reseal import DraftKeyring
 
 __all__ = ("Sealing",)
 
@@ -31,6 +32,9 @@ class Sealing:
         self._trust = trust
         self.keyring = Keyring(me.keys, me.identity)
         self.sealer = Sealer(me.keys, cluster, me.graph.incarnation, self.keyring)
+        self.draft_keyring = DraftKeyring(me.keys, me.identity)
+        #: seals durable events for this node alone, while it may not seal them for the mesh
+        self.draft_sealer = Sealer(me.keys, cluster, me.graph.incarnation, self.draft_keyring)
         self.opener = Opener(
             self.keyring,
             me.keys,
@@ -39,6 +43,7 @@ class Sealing:
             trust.book,
             me.clock.physical,
             trust.policy,
+            trust.starts,
         )
         #: proves that a query is fresh where its stamp cannot
         self.nonce = FreshnessNonce()

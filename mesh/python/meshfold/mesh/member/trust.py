@@ -14,6 +14,8 @@ from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.route_claims import RouteClaims
 from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.wildcard_routes import WildcardRoutes
+from meshfold.mesh.rules.verbs import advice
 from meshfold.security import (
     Budgets,
     Grant,
@@ -21,6 +23,8 @@ from meshfold.security import (
     Identity,
     PolicyKeeper,
 )
+from meshfold.security.capability import matches
+from meshfold.security.starts import StartBook
 
 __all__ = ("MeshTrust",)
 
@@ -48,7 +52,13 @@ class MeshTrust:
             clock=me.clock.physical,
             directory=directory.lookup,
             decided=records.refusals.on_decision,
+            advice=advice,
         )
+        self.book.set_terms(directory.terms)
+        self.known_voters.on_change(lambda: self.book.set_terms(directory.terms))
+        #: the incarnations of the members, and their clones
+        self.starts = StartBook()
+        self.wildcard_routes = WildcardRoutes(me)
         self.budgets = Budgets()
         self.claims = RouteClaims(self.book, me.clock.mono_ns)
         self.policy = PolicyKeeper(
@@ -85,7 +95,10 @@ class MeshTrust:
 
     def is_retired(self, identity: Identity) -> bool:
         """Whether the node's key is revoked, so that it is not a member any more."""
-        return identity.node_pub in self.book.policy.revoked
+        recorded = self.directory.recorded
+        return identity.node_pub in self.book.policy.revoked or (
+            recorded is not None and recorded.is_retired(identity.node_pub)
+        )
 
     def require_voter(self, member: Identity) -> None:
         """Return if the member is a voter, or a learner that the root key proposed as one.
@@ -97,11 +110,30 @@ class MeshTrust:
                 f"{member.name} is not a voter", principal=member.name, action="CONSENSUS_MEMBER", route=""
             )
 
-    def require(self, action: Action, route: Route[Any]) -> None:
-        """Return if this node may take an action on a route. A refusal is recorded.
+    def allows(self, action: Action, route: Route[Any]) -> bool:
+        """Return whether this node may take an action on a route.
 
-        :raises GrantDenied: if it may not
+        Outside the grace period, the dates of its grants do not count. Its clock may be wrong, or the voters will renew them,
+        and nothing is sent before they answer. So a program that starts without its mesh can open its routes.
         """
+        allowed = self.book.probe(self._me.identity.tag, action, route.addr).allowed
+        return allowed or self._awaits_renewal(action, route)
+
+    def _awaits_renewal(self, action: Action, route: Route[Any]) -> bool:
+        me = self._me
+        return not self.policy.in_grace(me.clock.mono_ms()) and any(
+            capability.actions & action and matches(capability.pattern, route.addr)
+            for grant in me.grants.values()
+            for capability in grant.capabilities
+        )
+
+    def require(self, action: Action, route: Route[Any]) -> None:
+        """Return if `allows` is true. A refusal is recorded.
+
+        :raises GrantDenied: if it is not
+        """
+        if self._awaits_renewal(action, route):
+            return
         try:
             self.book.require(self._me.identity.tag, action, route.addr)
         except MeshfoldError as error:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import signal
 import threading
 
 from meshfold.core.concurrency.scope import error_text
+from meshfold.core.logs import get_logger
 
 __all__ = ("CancelScope", "is_requested_end")
 
-log = logging.getLogger("meshfold.node")
+log = get_logger("meshfold.node")
 
 
 def is_requested_end(error: BaseException) -> bool:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
 from meshfold.core import Graph
 from meshfold.core.concurrency.scope import Scope
+from meshfold.core.logs import get_logger
 
 __all__ = ("FailureLog",)
 
 CHECK_S: Final = 2.0
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class FailureLog:

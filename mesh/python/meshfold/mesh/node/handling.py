@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar
 
 from meshfold.core import Retry, Route
+from meshfold.core.durations import Duration
 from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice
 from meshfold.mesh.base.reply import Reply
@@ -97,7 +98,7 @@ class HandlesEvents(ABC):
         concurrency: int = 1,
         retry: Retry | None = None,
         batch: int | None = None,
-        linger: float | str | timedelta | None = None,
+        linger: Duration | None = None,
         name: str | None = None,
         contract: Literal["at_least_once", "at_most_once"] | None = None,
         since: Literal["first", "last"] | int | datetime | None = None,

@@ -22,6 +22,8 @@ __all__ = ("LocalMesh",)
 class LocalMesh:
     """Owns an embedded server and the context of a mesh. Stopping it ends both; the state stays in the folder.
 
+    The mesh is open, for development: every node may read everything and lead every election.
+
     :param state_dir: folder of the state; it is created if needed, and locked while the mesh runs
     :param name: the mesh's name, for `--context`
     :param voters: names of the voters: one, or an odd number, of which a majority has to run
@@ -67,11 +69,8 @@ class LocalMesh:
         key_file = self.state_dir / "root.key"
         if not (folder / "root.sealed").exists():
             lock = RootLock.file(key_file) if key_file.exists() else RootLock.new_file(key_file)
-            return AuthorityFolder.found(folder, os.urandom(16), lock, now_ms)
-        authority = AuthorityFolder.open(folder)
-        if authority.due(now_ms) and key_file.exists():
-            authority.renew(RootLock.file(key_file), now_ms)
-        return authority
+            return AuthorityFolder.found(folder, os.urandom(16), lock, now_ms, is_open=True)
+        return AuthorityFolder.open(folder)
 
     def _start_server(self, port: int | None) -> None:
         assert self._authority is not None

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from meshfold._native import end_in_child
-from meshfold.consensus import LEASE_S, Fence, Token
+from meshfold.consensus import Fence, Token
 from meshfold.core import Event, Graph, Route, SystemClock
 from meshfold.core.concurrency.scope import error_text
 from meshfold.core.errors import WiringError
@@ -27,11 +27,12 @@ from meshfold.mesh.member.directory import Member
 from meshfold.mesh.member.enrolment.find_enrolment import find_enrolment
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.node.cancel_scope import CancelScope, is_requested_end
-from meshfold.mesh.node.failover import STATE_BYTES
+from meshfold.mesh.node.declaring_work import DeclaresWork
+from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.handling import HandlesEvents
 from meshfold.mesh.node.inspector import Inspector
 from meshfold.mesh.node.loop_thread import LoopThread
-from meshfold.mesh.node.recording import Recording, ReplayedRecording, begin_recording, replay_file
+from meshfold.mesh.node.recording import Recording, ReplayedRecording, begin_recording
 from meshfold.mesh.node.session import Session
 from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.flow_totals import FlowAudit
@@ -44,15 +45,9 @@ from meshfold.mesh.rpc.write_client import WriteAnswer
 from meshfold.mesh.telemetry import TelemetrySettings
 
 if TYPE_CHECKING:
-    from meshfold.core import JoinInput, MailboxDescriptor
     from meshfold.mesh.node.administration import Administration
     from meshfold.mesh.node.network_host import NetworkHost
     from meshfold.mesh.transport import Login
-    from meshfold.mesh.work.join import MeshJoinPlan
-    from meshfold.mesh.work.operators_task import Build
-    from meshfold.mesh.work.queues.work_queue import WorkQueue
-    from meshfold.mesh.work.shuffle import Key
-    from meshfold.mesh.work.work import Work
 
 __all__ = ("Node",)
 
@@ -63,11 +58,14 @@ def _text(path: str | Path | None) -> str | None:
     return None if path is None else str(path)
 
 
-class Node(HandlesEvents):
+class Node(HandlesEvents, DeclaresWork):
     """A member of a mesh: a local graph, and bridges that carry its routes.
 
     Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With `with` it runs in its own
     event loop in a thread, and calls block. `on` handles the events of a route. `share` and `read` return bridges.
+
+    A node that has joined once, and is no voter, needs no broker and no voter to start. Entering it waits for them for at most four seconds.
+    After that it records its durable routes, and connects in the background.
 
     If a part fails that the node cannot do without, the block is interrupted and raises that error, so that the program can be
     restarted. For example, it raises `StoreUnavailable` if the disk of a voter fails for good.
@@ -144,8 +142,8 @@ class Node(HandlesEvents):
         :param creds: a creds file, for servers that do not know the JWTs of this mesh
         :param state_dir: folder of a joined node, or of a mesh that `meshfold init` created
         :param otlp: URL of an OTLP/HTTP receiver for traces, such as http://127.0.0.1:4318; None takes `OTEL_*` variables
-        :param wait: seconds that entering waits for a server that cannot be reached. None: a voter waits until it can, every
-            other node raises `TransportClosed` at once
+        :param wait: seconds that a voter, the operator, or a node that is new in the mesh waits for a server that cannot be reached.
+            None: a voter waits until it can, the others raise `TransportClosed` at once
         :raises ConfigError: if no mesh is found, or a file, variable or option cannot be used
         """
         telemetry = (
@@ -243,7 +241,6 @@ class Node(HandlesEvents):
         :param grace: seconds for which the route is sent without hearing a voter, if that is to be less than the mesh's grace
             period; at least 15. A reader that was revoked meanwhile can read for that long. Afterwards events wait here
         :raises ConfigError: if `grace` is too short or too long
-        :raises NoQuorum: if no voter was heard within the mesh's grace period
         :raises GrantDenied: if this node holds no grant with OWN on the route
         :raises SchemaMismatch: if the schema is not compatible with one of the same version that the route was shared with. On a
             durable route the voters find that, so `ready` raises it
@@ -293,7 +290,7 @@ class Node(HandlesEvents):
         """Read a route of another node into this graph: whole events with PAYLOAD_OPEN, else their metadata only.
 
         Without options it reads live, at most once. With them it reads a durable route from the store, as fast as this graph gives
-        credit, so attach observers first. `ready` raises `GrantDenied` if events from before a key rotation need REPLAY_READ.
+        credit, so attach observers first. It gets what was stored since this node has had its right. Earlier events need `reads_since`.
 
         :param contract: `at_least_once`, the default with `name` or `since`: after a crash, events that may be repeated are tainted
             DELIVERY_DUPLICATED. `effectively_once` saves the position with the operators' state and their output, and restores
@@ -419,19 +416,17 @@ class Node(HandlesEvents):
             )
         )
 
-    def replay(self, r: Route[Any], path: str | Path) -> ReplayedRecording:
+    def replay(self, r: Route[Any], path: str | Path) -> Reply[ReplayedRecording]:
         """Open a recording of a route. Return its events in order, and the number of refused frames by reason.
 
-        It needs a grant with REPLAY_READ that names a range of policy epochs (`--epochs`), with META_READ for metadata and
-        PAYLOAD_OPEN for payloads. Frames that were sealed in other epochs are refused as `epoch`.
+        It needs REPLAY_READ, with META_READ for metadata and PAYLOAD_OPEN for payloads. Frames whose key this node does not get
+        from the voters are refused as `epoch`.
 
         :raises GrantDenied: if this node holds no grant with REPLAY_READ on the route
         :raises ConfigError: if the file is not a recording of the route
+        :raises TransportTimeout, NoQuorum: if the voters do not answer
         """
-        session = self._running()
-        return replay_file(
-            session.me, session.trust.directory, session.trust.book, session.sealing.opener, r, Path(path)
-        )
+        return self._reply(self._running().replay(r, Path(path)))
 
     @staticmethod
     def _check_contract(contract: str) -> None:
@@ -452,129 +447,8 @@ class Node(HandlesEvents):
         """
         return Election(name, lambda: self._running().failover.electorate, SystemClock(), self._reply)
 
-    def singleton(
-        self,
-        name: str,
-        *,
-        outputs: Iterable[Route[Any]] | None = None,
-        lease: float = LEASE_S,
-        keep: str = "7d",
-        keep_bytes: int | None = None,
-        state_bytes: int = STATE_BYTES,
-        afresh: bool = False,
-    ) -> Callable[[Build], Work]:
-        """Decorate a function that installs operators. They run on one of the nodes that declare this name, and fail over.
-
-        The function gets an empty graph: once now, and at each takeover. The routes that it reads must be durable. They are read
-        from their first stored event, in the order of the store. Position, state and outputs are committed in one write, so
-        readers with a durable contract get each output once. Other effects of functions and observers may repeat.
-
-        :param name: `a-z 0-9 . _ / -`, short enough for one part of a route
-        :param outputs: the routes to store for other nodes. None: all that operators write, except those of the layer `internal`
-        :param lease: seconds after which another node takes over from one that has failed, from 0.2 to 60
-        :param keep: how long the broker keeps outputs, and `keep_bytes` how many, as for `share`
-        :param state_bytes: limit for the state and the outputs of one commit, 1 to 60 MiB. The store holds up to four times as much
-        :param afresh: drop the saved state of operators that this version has changed. Otherwise the work fails here, and names them
-        :raises GrantDenied: without OWN on `state.internal.work.NAME.>` and on the outputs, or if an input may not be read
-        :raises WiringError: if the name is invalid or in use here, or the function reads no route or installs a queue
-        :raises ConfigError: for a lease out of range
-        """
-        from meshfold.mesh.work.operators_task import OperatorWiring, singleton_spec
-
-        start = self._running().failover.starter(lease, keep, keep_bytes)
-        return lambda build: start(
-            [singleton_spec(name, OperatorWiring.of(name, build, outputs, afresh=afresh), state_bytes)]
-        )
-
-    def partitioned(
-        self,
-        name: str,
-        *,
-        route: Route[Any] | Mapping[Route[Any], Key],
-        by: Key = None,
-        partitions: int = 16,
-        outputs: Iterable[Route[Any]] | None = None,
-        lease: float = LEASE_S,
-        keep: str = "7d",
-        keep_bytes: int | None = None,
-        state_bytes: int = STATE_BYTES,
-        afresh: bool = False,
-    ) -> Callable[[Build], Work]:
-        """Like `singleton`, but with a graph for each partition of the keys. The partitions are spread over the declaring nodes.
-
-        Events with the same key reach the same partition, in order. Every partition gets all events of the other inputs.
-
-        :param route: the input to partition, or several inputs with the `by` of each
-        :param by: an expression, or a function of the value that returns a text or an int. None: the key of the event
-        :param partitions: 1 to 64. To change the number, pass `afresh=True`
-        :raises WiringError: also if the function does not read `route`
-        """
-        from meshfold.mesh.work.operators_task import OperatorWiring
-        from meshfold.mesh.work.shuffle import partitioned_specs
-
-        start = self._running().failover.starter(lease, keep, keep_bytes)
-        keys = {route: by} if isinstance(route, Route) else dict(route)
-        return lambda build: start(
-            partitioned_specs(
-                name, OperatorWiring.of(name, build, outputs, afresh=afresh), keys, partitions, state_bytes
-            )
-        )
-
-    def plan_join(
-        self,
-        name: str,
-        left: JoinInput,
-        right: JoinInput,
-        *,
-        within: int | None = None,
-        partitions: int = 16,
-        lease: float = LEASE_S,
-        keep: str = "7d",
-        keep_bytes: int | None = None,
-        state_bytes: int = STATE_BYTES,
-        afresh: bool = False,
-    ) -> MeshJoinPlan:
-        """Choose how to join two durable routes, like `graph.shapes.plan_join`. The plan runs as `partitioned` work.
-
-        :raises WiringError: if no kind of join is correct for the inputs
-        """
-        from meshfold.mesh.work.join import MeshJoinPlan
-
-        start = self._running().failover.starter(lease, keep, keep_bytes)
-        return MeshJoinPlan(name, left, right, within, partitions, state_bytes, start, afresh=afresh)
-
-    def queue(
-        self,
-        name: str,
-        jobs: Route[T],
-        descriptor: MailboxDescriptor | None = None,
-        *,
-        results: Route[Any] | None = None,
-        poison: Route[T] | None = None,
-        groups: Iterable[str] | None = None,
-        host: bool = True,
-        lease: float = LEASE_S,
-        keep: str = "7d",
-        keep_bytes: int | None = None,
-    ) -> WorkQueue[T]:
-        """Declare a mailbox for the events of a durable route, with consumers on any node.
-
-        It runs on one node at a time like a `singleton`, which describes `name`, `lease`, `keep` and the errors. A job is
-        delivered until it is acknowledged or becomes a dead letter. Its result is published once.
-
-        :param descriptor: None: `mpmc_unique` with a capacity of 1024. Jobs beyond the capacity wait in their route
-        :param results: the route for the values of `job.ack(result)`
-        :param poison: a route that gets a copy of each dead letter
-        :param groups: the consumer groups, each of which gets every job, even while it has no consumer. None: `consumers`, or
-            none for `mpmc_replicated`
-        :param host: whether the queue may run on this node. False needs only the grants of `WorkQueue.consumer`
-        :raises SchemaMismatch: if `poison` has another schema than `jobs`
-        """
-        from meshfold.mesh.work.queues.settings import QueueSettings
-
-        failover = self._running().failover
-        settings = QueueSettings.of(name, jobs, descriptor, results, poison, groups)
-        return failover.queues.declare(settings, failover.starter(lease, keep, keep_bytes) if host else None)
+    def _failover(self) -> Failover:
+        return self._running().failover
 
     @overload
     def query(
@@ -725,7 +599,8 @@ class Node(HandlesEvents):
         )
         self._session = session
         try:
-            await session.start(self._wait_s, needs_keys=self._needs_keys)
+            is_command = self._quiet or not self._stays
+            await session.start(self._wait_s, needs_keys=self._needs_keys, is_command=is_command)
             for start_handler in self._early_handlers:
                 start_handler(session)
         except BaseException as error:

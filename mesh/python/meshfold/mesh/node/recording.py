@@ -10,15 +10,17 @@ Format: `MFR1` | length of the address u16 | address | n x (kind 1 | length u32 
 
 from __future__ import annotations
 
+import asyncio
 import os
 import struct
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any, Final, Literal
+from typing import IO, TYPE_CHECKING, Any, Final, Literal
 
 from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import ConfigError, DecodeError, FrameRejected, SchemaMismatch
+from meshfold.core.formats import Format
 from meshfold.core.links.inlet import Inlet
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, Subscribed
@@ -27,11 +29,14 @@ from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.security import Grant, GrantBook, Opener
-from meshfold.security.frame import SENDER_TAG
+from meshfold.security.frame import HEADER_BYTES, KEY_EPOCHS, SENDER_TAG
+
+if TYPE_CHECKING:
+    from meshfold.mesh.store.earlier_keys import EarlierKeys
 
 __all__ = ("Recording", "ReplayedRecording", "begin_recording", "replay_file")
 
-MAGIC: Final = b"MFR1"
+MAGIC: Final = b"MFR%d" % Format.RECORDING.version
 #: The largest recording. Later frames are only counted.
 FILE_BYTES_MAX: Final = 16 * 1024**3
 FRAME_BYTES_MAX: Final = 1024 * 1024
@@ -145,6 +150,8 @@ def _parts(path: Path, route: Route[Any]) -> Iterator[tuple[str, bytes]]:
         file = path.open("rb")
     with file:
         head = file.read(len(MAGIC) + 2)
+        if head[:3] == MAGIC[:3] and head[3:4].isdigit():
+            Format.RECORDING.check(int(head[3:4]), path)
         size = struct.unpack(">H", head[-2:])[0] if len(head) == len(MAGIC) + 2 else 0
         address = file.read(size)
         if head[: len(MAGIC)] != MAGIC or address != route.address.encode():
@@ -157,11 +164,31 @@ def _parts(path: Path, route: Route[Any]) -> Iterator[tuple[str, bytes]]:
             yield kind.decode(), data
 
 
-def replay_file(
-    me: ThisNode, directory: Directory, book: GrantBook, opener: Opener, route: Route[Any], path: Path
+async def replay_file(
+    me: ThisNode,
+    directory: Directory,
+    book: GrantBook,
+    opener: Opener,
+    earlier_keys: EarlierKeys,
+    route: Route[Any],
+    path: Path,
 ) -> ReplayedRecording:
     """Open a recording. Each frame passes the checks of a live one, except for those of its time. See `Node.replay`."""
     book.require(me.identity.tag, Action.REPLAY_READ, route.addr)
+    payloads = book.probe(me.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
+    for key_epochs in await asyncio.to_thread(_key_epochs_in, path, route):
+        await earlier_keys.fetch(route, key_epochs, payloads=payloads)
+    return await asyncio.to_thread(_open_all, me, directory, book, opener, route, path)
+
+
+def _key_epochs_in(path: Path, route: Route[Any]) -> list[bytes]:
+    frames = (data for kind, data in _parts(path, route) if kind in "dm" and len(data) >= HEADER_BYTES)
+    return sorted({frame[KEY_EPOCHS] for frame in frames})
+
+
+def _open_all(
+    me: ThisNode, directory: Directory, book: GrantBook, opener: Opener, route: Route[Any], path: Path
+) -> ReplayedRecording:
     graph = Graph(name="replay")
     replayed = ReplayedRecording()
     inlet = graph.links.inlet(route, name="recording")

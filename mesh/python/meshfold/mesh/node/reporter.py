@@ -11,9 +11,12 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
+from meshfold._native import VERSION
 from meshfold.core import Problems
 from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.authorization import administers
 from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.own_files import OwnFile, own_files
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
@@ -23,6 +26,7 @@ from meshfold.mesh.node.granted_sight import GrantedSight
 from meshfold.mesh.node.route_tables import RouteTables
 from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.presence.heartbeats import Heartbeats
+from meshfold.mesh.protocol.figures import as_version_text
 from meshfold.mesh.protocol.findings import backlog_problems, bridge_problem
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING, FlowTotals, totals_of
 from meshfold.mesh.protocol.link_report import LinkReport
@@ -37,6 +41,7 @@ from meshfold.mesh.protocol.problem import (
 from meshfold.mesh.protocol.report import AskReport, DiskSpace, MemberRow, Report, SavedTask, VoterReport
 from meshfold.mesh.protocol.route_rows import AskRows
 from meshfold.mesh.rpc.clock_check import ClockCheck
+from meshfold.mesh.voter.ending_rights import ending_rights
 from meshfold.mesh.voter.voter_role import VoterRole
 from meshfold.security import Identity, Opener
 
@@ -114,6 +119,7 @@ class Reporter:
         sight.require_member()
         sums = await self._sums_for(sender, sight)
         voter = await self._voter_report(sight, elections=asked.elections)
+        files = list(own_files(me.context))
         echo_age_s = self._receiver.echo_age_s()
         grant_ends = (link.not_after_ms for grant in me.grants.values() for link in grant.links)
         return Report(
@@ -126,6 +132,9 @@ class Reporter:
             pid=os.getpid(),
             started_ms=me.started_ms,
             now_ms=me.clock.now_ms(),
+            version=VERSION,
+            app=as_version_text(me.context.app),
+            app_version=as_version_text(me.context.app_version),
             server=str(connection.transport.server.get("server_name") or "")[:256],
             connected=connection.transport.connected,
             echo_age_s=None if echo_age_s is None else round(echo_age_s, 3),
@@ -134,7 +143,8 @@ class Reporter:
             grants=len(me.grants),
             grants_expire_ms=min(grant_ends, default=None),
             expires_ms={"identity": me.identity.not_after_ms, **self._voter.expires_ms},
-            problems=self._problems(sight, sums.backlogs),
+            connection_ends_ms=self._connection_ends_ms(files),
+            problems=self._problems(sight, [*sums.backlogs, *self._endings(sender, files)]),
             failures=sum(graph.failures()[0] for graph in self._failover.graphs()),
             denials=records.refusals.denials,
             rejected=dict(records.refusals.rejected),
@@ -168,6 +178,22 @@ class Reporter:
             self._sums[key] = sums
         return sums
 
+    def _connection_ends_ms(self, files: list[OwnFile]) -> dict[str, int]:
+        ends_ms = {file.kind: file.ends_ms for file in files}
+        expires_s = self._connection.transport.login_expires_s
+        if expires_s is not None and self._me.context.login is None:
+            ends_ms["login"] = expires_s * 1000
+        return ends_ms
+
+    def _endings(self, sender: Identity, files: list[OwnFile]) -> Iterator[Problem]:
+        """Only administrators learn which grants others hold."""
+        now_ms = self._me.clock.now_ms()
+        for file in files:
+            yield from file.problems(self._me.name, now_ms)
+        control = self._voter.control
+        if control is not None and control.leads and administers(self._trust.book, sender):
+            yield from ending_rights(control, now_ms)
+
     def _disk(self) -> DiskSpace | None:
         try:
             usage = shutil.disk_usage(self._me.context.state_dir)
@@ -199,7 +225,7 @@ class Reporter:
             for unheard in expected.unheard():
                 yield MemberRow(unheard.name, False, expected.listened_s)
 
-    def _problems(self, sight: GrantedSight, backlogs: list[Problem]) -> list[Problem]:
+    def _problems(self, sight: GrantedSight, further: list[Problem]) -> list[Problem]:
         graphs = self._failover.graphs()
         sources = [(ProblemKind.NODE, self._records.problems)]
         sources += ((ProblemKind.APP, graph.problems) for graph in graphs)
@@ -209,7 +235,7 @@ class Reporter:
             *self._control_log_problems(),
             *self._member_problems(),
             *self._bridge_problems(sight),
-            *backlogs,
+            *further,
         ]
         forgotten = Counter[tuple[str, Severity]]()
         for kind, source in sources:
@@ -243,6 +269,9 @@ class Reporter:
             command = f"voter replace {name} NEW --key-file FILE" if votes else f"node retire {name}"
             text = f"{name} is silent: check its process and its network"
             yield Problem(ProblemKind.SILENT, name, "", text, f"if it is gone for good: `meshfold {command}`")
+        if self._voter.services is not None:
+            yield from self._voter.services.restores.problems()
+            yield from self._voter.services.control.dormancy.problems()
         for tag, why in self._opener.starts.fenced.items():
             name = trust.directory.name_of(tag)
             text = f"ALARM: two copies of {name}, both refused: {why}"

@@ -1,6 +1,7 @@
 """`Session`: the parts of a node between connect and close. It creates them, and orders their start and end.
 
-Start: restore the state on disk, connect, open the control log of a voter, answer queries, get keys, send heartbeats.
+Start: restore the state on disk, connect, open the control log of a voter, answer queries, get keys, send heartbeats. A node
+that has joined once does not wait for what needs the mesh (`arrival.py`).
 End: flush the bridges, send a last heartbeat, drain the transport, save the state, close the control log.
 """
 
@@ -11,6 +12,7 @@ import contextlib
 import math
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshfold.core import Graph, Route
@@ -37,12 +39,14 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.node.arrival import Step, arrive
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.failure_log import FailureLog
 from meshfold.mesh.node.graph_queries import answer_graph_queries
 from meshfold.mesh.node.handlers import NodeHandlers
 from meshfold.mesh.node.inspector import Inspector
 from meshfold.mesh.node.producers import Producers
+from meshfold.mesh.node.recording import ReplayedRecording, replay_file
 from meshfold.mesh.node.reporter import Reporter
 from meshfold.mesh.node.route_tables import RouteTables
 from meshfold.mesh.node.span_attributes import span_attributes
@@ -94,6 +98,8 @@ class _Stages(NamedTuple):
     durable: Scope
     work: Scope
     handlers: Scope
+    #: the rest of a start without the mesh
+    arrival: Scope
 
 
 class _Presence(NamedTuple):
@@ -375,6 +381,14 @@ class Session:
             self.store.routes.reserve_name(route, options, run)
         return run
 
+    async def replay(self, route: Route[Any], path: Path) -> ReplayedRecording:
+        """See `Node.replay`."""
+        trust = self.trust
+        earlier_keys = self.store.routes.log.opener.earlier_keys
+        return await replay_file(
+            self.me, trust.directory, trust.book, self.sealing.opener, earlier_keys, route, path
+        )
+
     def site_parts(self) -> Parts:
         """Return the parts that links between sites need."""
         from meshfold.mesh.sites.parts import Parts
@@ -405,17 +419,18 @@ class Session:
             self.store,
         )
 
-    async def start(self, wait_s: float | None = None, *, needs_keys: bool = True) -> None:
-        """Connect and take part. After an error, `close` ends what was started.
+    async def start(self, wait_s: float | None, *, needs_keys: bool, is_command: bool) -> None:
+        """Connect and take part, or start alone. After an error, `close` ends what was started.
 
-        :param wait_s: seconds to wait for a server that cannot be reached. None: a voter waits until it can, others do not wait.
+        :param wait_s: seconds that a node which cannot start alone waits for a server that cannot be reached. None: a voter waits
+            until it can, others do not wait.
         :param needs_keys: False for a node that only sends queries; it also starts if no voter answers
+        :param is_command: whether the node is of no use without its mesh
         :raises TransportClosed: if the broker cannot be reached
         :raises TransportTimeout: if no voter answers
         :raises MeshfoldError: as the parts raise
         """
         me = self.me
-        connection = self.connection
         records = self.records
         stages = self._stages
         persistent = self._is_persistent()
@@ -423,28 +438,54 @@ class Session:
         if persistent:
             await asyncio.to_thread(records.audit.open, me.store.restart_state.folder)
             records.audit.note(me.name, "start", "", True, f"life {me.graph.incarnation.hex()}")
-        records.recorder.start()
-        await self._connect(wait_s)
-        stages.connection.defer(connection.transport.close)
-        if records.recorder.settings.endpoint is not None:
-            await records.recorder.hops.start(
-                connection.transport, connection.subjects.inbox(me.identity.tag)
-            )
-        await self.voter.open()
-        await self.policy_sync.voter_list.start()
-        if not me.quiet:
-            # Another process may run as this node. Queries for it are not ours to answer.
-            await self.responder.start()
-        await self.presence.credentials.begin(needs_keys=needs_keys)
-        await self.policy_sync.start()
-        if persistent:
             records.audit.start(stages.state.child("audit log"))
+        records.recorder.start()
+        if not me.quiet:
+            FailureLog(me.name, me.graph).start(stages.services)
+        if not is_command and self._can_start_alone():
+            await arrive(me.name, stages.arrival, self._steps(0.0, needs_keys))
+        else:
+            for step in self._steps(wait_s, needs_keys):
+                await step()
+
+    def _can_start_alone(self) -> bool:
+        """Whether this node has joined its mesh, or has run in it. A voter is a part of what the others wait for."""
+        me = self.me
+        has_joined = bool(me.context.member or self.trust.policy.record.signatures)
+        return has_joined and me.identity.tag not in self.trust.known_voters.replicas
+
+    def _steps(self, wait_s: float | None, needs_keys: bool) -> list[Step]:
+        """The part of the start that needs the mesh."""
+        return [
+            partial(self._connect, wait_s),
+            self._trace_hops,
+            self.voter.open,
+            self.policy_sync.voter_list.start,
+            self._answer,
+            partial(self.presence.credentials.begin, needs_keys=needs_keys),
+            self.policy_sync.start,
+            self._start_services,
+        ]
+
+    async def _trace_hops(self) -> None:
+        connection = self.connection
+        recorder = self.records.recorder
+        if recorder.settings.endpoint is not None:
+            await recorder.hops.start(connection.transport, connection.subjects.inbox(self.me.identity.tag))
+
+    async def _answer(self) -> None:
+        # Another process may run as a quiet node. Queries for it are not ours to answer.
+        if not self.me.quiet:
+            await self.responder.start()
+
+    async def _start_services(self) -> None:
+        me = self.me
+        services = self._stages.services
         self.presence.credentials.start()
         if not me.quiet:
-            self.presence.clock_check.start(stages.services)
-            VoterWatch(me, self.trust, connection.transport, records.problems).start(stages.services)
-            FailureLog(me.name, me.graph).start(stages.services)
-            self.presence.key_relay.start(stages.services)
+            self.presence.clock_check.start(services)
+            VoterWatch(me, self.trust, self.connection.transport, self.records.problems).start(services)
+            self.presence.key_relay.start(services)
         await self.voter.start()
 
     def _is_persistent(self) -> bool:
@@ -463,6 +504,7 @@ class Session:
         if wait_s is None:
             wait_s = math.inf if self.trust.is_voter else 0.0
         await connect_within(self.connection.transport, self.me.name, wait_s, self._stages.connection)
+        self._stages.connection.defer(self.connection.transport.close)
 
     async def _take_part(self) -> None:
         """Exchange heartbeats, once this node has keys and a grant."""

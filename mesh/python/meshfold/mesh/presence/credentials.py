@@ -51,7 +51,7 @@ from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold.security import Grant, Identity, Keyring, PolicyRecord, prove_possession, voters_hash
-from meshfold.security.identity import utc
+from meshfold.security.grant import newest_generations
 
 __all__ = ("Credentials",)
 
@@ -64,6 +64,8 @@ KEYS_ASK_S: Final = KEYS.timeout_s
 KEYS_ASK_S_MAX: Final = 16.0
 #: The same for a refresh. All nodes refresh at once when the voters change.
 REFRESH_ASK_S: Final = 2.5
+#: Seconds between two of these queries. A fiftieth of the time that has passed is added.
+FIRST_PAUSE_S: Final = 0.1
 #: Seconds that one of several voters waits for a majority.
 VOTERS_WAIT_S: Final = 300.0
 #: Seconds after which a starting node that no voter answers goes on with its saved keys, if the grace period allows that.
@@ -122,9 +124,11 @@ class Credentials:
         #: the pause before the next attempt, while no voter answers or credentials of a former issuer are in use; else 0
         self._again_s = 0.0
         self._logging_in = asyncio.Lock()
-        #: what is in use and not on disk yet: hashes of grants, and the functions that save identities or remove grants
+        #: what is in use and not on disk yet: hashes of grants, and the functions that save identities
         self._unsaved_grants: set[bytes] = set()
         self._unsaved: deque[Callable[[], None]] = deque(maxlen=UNSAVED_MAX)
+        #: hashes of the grants whose files are still to be removed
+        self._dropped_grants: set[bytes] = set()
         #: voters and grace period at the last refresh; login and saved keys depend on them
         self._terms: tuple[bytes, int] | None = None
         connection.login_current.set()
@@ -202,7 +206,7 @@ class Credentials:
             except (TransportTimeout, NotLeader, NoQuorum) as error:
                 if loop.time() > deadline:
                     raise self._no_answer(error, wait_s) from None
-                await asyncio.sleep(0.1)
+                await asyncio.sleep(FIRST_PAUSE_S + (loop.time() - deadline + wait_s) / 50)
                 ask_s = min(2 * ask_s, KEYS_ASK_S_MAX)
 
     def _no_answer(self, error: MeshfoldError, wait_s: float) -> MeshfoldError:
@@ -214,22 +218,26 @@ class Credentials:
                 fix=f"start the voters that are away: more than half of {len(trust.voters)} have to run",
                 group=GROUP,
             )
-        expired = me.identity.not_after_ms < me.clock.now_ms()
-        until = f"; its identity ended at {utc(me.identity.not_after_ms)}" if expired else ""
         voter = ", ".join(voter.name for voter in trust.voters)
         return TransportTimeout(
-            f"no voter answered {me.name} within {wait_s:.0f} s{until}",
+            f"no voter answered {me.name} within {wait_s:.0f} s",
             fix=f"is the hub running? It is the voter {voter}",
             timeout_s=wait_s,
         )
 
     async def _ask_keys(self, ask_s: float) -> MemberKeys:
         grants = [grant.raw for grant in self._me.grants.values()]
-        request = FetchKeys(grants, nonce=os.urandom(16), login=True)
+        request = FetchKeys(
+            grants, nonce=os.urandom(16), login=True, routes=self._trust.wildcard_routes.named
+        )
         try:
             answer = await self._voter_client.ask(KEYS, request, ask_s, self._prove)
         except (GrantDenied, GrantRevoked):
             self._policy_sync.saved_keys.erase()
+            raise
+        except FrameRejected as error:
+            if error.reason == "unwrap":
+                self._policy_sync.replace_lost_wrap()
             raise
         if answer.nonce != request.nonce:
             raise FrameRejected("replay", "the answer to another question")
@@ -280,10 +288,11 @@ class Credentials:
             with contextlib.suppress(FrameRejected):
                 trust.book.add(grant, now_ms)
                 problems.clear(f"grant {grant.hash.hex()[:12]}")
+        self._drop_replaced(confirmed=set(answer.grants))
         self._unsaved_grants.update(grant.hash for grant in fresh)
         self._unsaved += renewed
         try:
-            changed = await self._save(answer.login, record.grace_ms)
+            changed = await self._save(answer, record.grace_ms)
         except OSError as error:
             self._incomplete = True
             problems.report(
@@ -305,28 +314,44 @@ class Credentials:
             for grant in me.grants.values()
             if grant.not_after_ms < now_ms and grant.raw not in confirmed
         ]
-        for grant_hash in expired:
-            del me.grants[grant_hash]
-            self._problems.clear(f"grant {grant_hash.hex()[:12]}")
-        if expired:
-            self._unsaved.append(partial(me.store.remove, expired))
+        self._drop(expired)
 
-    async def _save(self, login: str, grace_ms: int) -> bool:
-        """Write a login, and what else is not on disk yet. Return whether the login has new rights."""
+    def _drop_replaced(self, *, confirmed: Collection[bytes]) -> None:
+        """Stop showing the grants that a valid later one replaces, unless a voter has just sent them."""
+        me = self._me
+        valid = [grant for grant in self._trust.book.grants_of(me.identity.tag) if grant.hash in me.grants]
+        kept = {*confirmed, *(grant.raw for grant in newest_generations(valid))}
+        self._drop([grant.hash for grant in valid if grant.raw not in kept])
+
+    def _drop(self, hashes: list[bytes]) -> None:
+        for grant_hash in hashes:
+            del self._me.grants[grant_hash]
+            self._problems.clear(f"grant {grant_hash.hex()[:12]}")
+        if hashes:
+            self._dropped_grants.update(hashes)
+
+    async def _save(self, answer: MemberKeys, grace_ms: int) -> bool:
+        """Write the logins, and what else is not on disk yet. Return whether the login has new rights."""
         while self._unsaved:
             await asyncio.to_thread(self._unsaved[0])
             self._unsaved.popleft()
         grants = [grant for grant in self._me.grants.values() if grant.hash in self._unsaved_grants]
-        save = partial(self._me.store.save, grants, self._trust.directory.trust)
+        changed = await asyncio.to_thread(self._me.store.save, grants, self._trust.directory.trust)
+        self._unsaved_grants.clear()
+        save_logins = partial(self._me.store.save_logins, has_login=not self._connection.transport.narrow)
         try:
-            changed = await asyncio.to_thread(save, login, grace_ms // 1000)
+            changed |= await asyncio.to_thread(save_logins, answer.login, answer.narrow, grace_ms // 1000)
             self._problems.clear("login")
         except FrameRejected as error:
             # The clock of the voter that signed it may be wrong. The rest of the answer is used, and the old login.
             self._incomplete = True
             self._problems.report("login", f"the login that a voter sent was not taken: {error}")
-            changed = await asyncio.to_thread(save, "")
-        self._unsaved_grants.clear()
+        # Only now, so that a crash leaves a grant or the one that replaces it.
+        if dropped := sorted(self._dropped_grants):
+            await asyncio.to_thread(
+                self._me.store.remove, [gone for gone in dropped if gone not in self._me.grants]
+            )
+            self._dropped_grants.difference_update(dropped)
         return changed
 
     def _apply_identities(self, answer: MemberKeys) -> list[Callable[[], None]]:
@@ -343,7 +368,7 @@ class Credentials:
             identity = trust.directory.admit(raw)
             if identity.node_pub != me.identity.node_pub:
                 raise FrameRejected("member", "another node's identity")
-            save.append(partial(store.save_identity, identity, answer.narrow))
+            save.append(partial(store.save_identity, identity))
             me.identity = identity
         voters = tuple(answer.voters)
         if (

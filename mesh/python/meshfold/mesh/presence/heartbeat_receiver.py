@@ -23,6 +23,7 @@ from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.catch_up import Producer
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.introduced import Introduced
+from meshfold.mesh.member.policy_sync import OTHER_LIFE
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.route_claims import RouteUse, parse_address
 from meshfold.mesh.member.this_node import ThisNode
@@ -329,13 +330,12 @@ class HeartbeatReceiver:
         """
         me = self._me
         opener = self._opener
-        if me.is_ours(sender) and heartbeat.start and me.start_record is not None:
-            life = incarnation.hex()
-            self._records.problems.report(
-                f"life {life}", f"ALARM: another process is this node, in its life {life}"
-            )
         if heartbeat.start:
             self._note_start(sender, incarnation, heartbeat.start)
+            is_twin = me.is_ours(sender) and me.start_record is not None
+            if is_twin and not opener.starts.is_refused(sender.tag, incarnation):
+                alarm = f"ALARM: another process is this node, in its life {incarnation.hex()}"
+                self._records.problems.report(OTHER_LIFE, alarm)
         if heartbeat.wrap:
             self._trust.directory.take_wrap(sender.tag, heartbeat.wrap)
         floors = _floors(heartbeat.routes)
@@ -354,7 +354,9 @@ class HeartbeatReceiver:
         record = StartRecord.parse(raw, cluster=self._me.context.cluster)
         if record.node_pub != sender.node_pub or record.incarnation != incarnation:
             raise FrameRejected("incarnation", "the start record of another incarnation")
-        starts.note(record, self._me.clock.mono_ms())
+        clock = self._me.clock
+        may_restore = sender.tag not in self._trust.known_voters.replicas
+        starts.note(record, clock.mono_ms(), wall_ms=clock.now_ms(), may_restore=may_restore)
 
     def note_silent(self) -> None:
         """Note that producers which fell silent have ended without a clean stop."""

@@ -6,10 +6,10 @@ While the node runs on its grace period, that is one of its problems, so `meshfo
 from __future__ import annotations
 
 import asyncio
-import logging
 from typing import Final
 
 from meshfold.core.concurrency.scope import Scope
+from meshfold.core.logs import get_logger
 from meshfold.core.model.problems import Problems
 from meshfold.mesh.base.durations import duration_text
 from meshfold.mesh.member.policy_sync import POLICY_LATE_MS
@@ -24,7 +24,7 @@ CHECK_S: Final = 1.0
 #: Seconds without a heartbeat after which a voter counts as away. One that has closed does at once.
 AWAY_S: Final = 5.0
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class VoterWatch:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
 from meshfold.mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold.mesh.protocol.paging import RouteName
 
 __all__ = (
     "CHALLENGE",
     "GRANTED",
     "KEYS",
     "KEYS_OF",
+    "NAMED_ROUTES_MAX",
     "RELAY_KEYS",
     "SHREDDED",
     "Challenge",
@@ -25,6 +27,9 @@ __all__ = (
     "RelayKeys",
     "ShreddedEpoch",
 )
+
+#: Routes whose keys a node may ask for by name, in one query.
+NAMED_ROUTES_MAX: Final = 512
 
 
 class Challenge(Record, frozen=True):
@@ -51,6 +56,8 @@ class FetchKeys(ChangeRequest, frozen=True):
     login: bool = False
     #: None only if a voter asks itself
     possession: Possession | None = None
+    #: addresses that the sender uses under a pattern with `*`
+    routes: Annotated[list[RouteName], msgspec.Meta(max_length=NAMED_ROUTES_MAX)] = []
 
     def signed_part(self) -> bytes:
         """What the proof of possession signs."""
@@ -73,7 +80,7 @@ class MemberKeys(KeyDelivery, frozen=True):
     #: empty if none was asked for
     login: str
     identity: bytes
-    #: the login that only allows to ask for another one; empty unless the identity was renewed
+    #: the login that only allows to ask for another one; empty if none was asked for
     narrow: str
     #: identity records
     voters: list[bytes]

@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Final
 
 import msgspec
 
-__all__ = ("TEXT_CHARS_MAX", "Counts", "ElectionName", "Figure", "Measure", "Name", "Text", "clamp")
+__all__ = (
+    "TEXT_CHARS_MAX",
+    "Counts",
+    "ElectionName",
+    "Figure",
+    "Measure",
+    "Name",
+    "Text",
+    "VersionText",
+    "as_version_text",
+    "clamp",
+)
 
 FIGURE_MAX: Final = 2**63 - 1
 TEXT_CHARS_MAX: Final = 4096
@@ -19,8 +31,17 @@ Measure = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
 Name = Annotated[str, msgspec.Meta(max_length=1024)]
 #: The name of an election, a work or a task. Its characters are limited, so that a member cannot hide a sentence in it.
 ElectionName = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9._/-]{1,128}\Z")]
+_VERSION_CHARS: Final = r"A-Za-z0-9_.:+!~/@-"
+_VERSION_CHARS_MAX: Final = 96
+#: A version, or the name of an app. It is one word, for the same reason.
+VersionText = Annotated[str, msgspec.Meta(pattern=rf"\A[{_VERSION_CHARS}]{{0,{_VERSION_CHARS_MAX}}}\Z")]
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 Counts = Annotated[dict[Name, Figure], msgspec.Meta(max_length=256)]
+
+
+def as_version_text(text: str) -> str:
+    """Return the nearest `VersionText`."""
+    return re.sub(f"[^{_VERSION_CHARS}]", "_", text[:_VERSION_CHARS_MAX])
 
 
 def clamp(number: int) -> int:

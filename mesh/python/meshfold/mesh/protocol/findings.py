@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec import structs
 
+from meshfold.mesh.protocol.figures import TEXT_CHARS_MAX
 from meshfold.mesh.protocol.flow_totals import backlogs_of, behind_text, reader_of
 from meshfold.mesh.protocol.leaders import answering_voters, control_of, groups_of
 from meshfold.mesh.protocol.link_report import LinkReport
@@ -31,6 +32,15 @@ STALL_S_MAX: Final = 5.0
 BACKLOG_S_MAX: Final = 10
 #: A queue inside a node is a backlog if it has more events than this, and more than arrive in a second.
 WAITING_MAX: Final = 10
+DAY_MS: Final = 86_400_000
+#: For each kind in `Report.expires_ms`: its name, so many days before its end it should have been renewed, and what to do then.
+_OVERDUE: Final = {
+    "issuer": ("the term of the issuers", 45, "start the voters that are away, and check their clocks"),
+    "identity": ("its identity", 45, "check that it reaches a voter"),
+    "join_token": ("the last token of a fleet", 7, "if more nodes are to join, run `meshfold invite` again"),
+}
+#: Nodes that a problem names for each version.
+NAMES_MAX: Final = 5
 #: The kinds that a node may list. It must not pass its words off as a conclusion of the asker.
 _LISTED_KINDS: Final = frozenset(
     (
@@ -39,6 +49,9 @@ _LISTED_KINDS: Final = frozenset(
         ProblemKind.SILENT,
         ProblemKind.CLOCK,
         ProblemKind.CLONE,
+        ProblemKind.RESTORED,
+        ProblemKind.DORMANT,
+        ProblemKind.ENDING,
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,
         ProblemKind.BACKLOG,
@@ -66,12 +79,14 @@ def findings(
         problems += (_listed(problem, name, reports, believed=believed) for problem in report.problems)
         problems += _of_connection(report)
         problems += _of_machine(report)
+        problems += _of_credentials(report)
         problems += _of_losses(report)
         problems += _of_dead_letters(report)
         if report.link is not None:
             problems += _of_link(name, report.link)
     if voters is not None:
         problems += _of_voters(reports, voters)
+        problems += _of_versions(reports)
         problems += _of_elections(reports, voters, all_answered=all_answered)
     return sorted(_distinct(problems), key=lambda problem: (problem.severity != "error", problem.line))
 
@@ -134,6 +149,15 @@ def _of_machine(report: Report) -> Iterator[Problem]:
         yield Problem(ProblemKind.LOAD, name, "", text, fix, "warning")
 
 
+def _of_credentials(report: Report) -> Iterator[Problem]:
+    name = report.name
+    for kind, (what, days, fix) in _OVERDUE.items():
+        left_ms = report.expires_ms.get(kind, 2**62) - report.now_ms
+        if left_ms < days * DAY_MS:
+            when = f"ends in less than {left_ms // DAY_MS + 1} days" if left_ms >= 0 else "has ended"
+            yield Problem(ProblemKind.ENDING, name, kind, f"{name}: {what} {when}", fix, "warning")
+
+
 def _of_link(name: str, link: LinkReport) -> Iterator[Problem]:
     """A site that is away is not a problem: its events wait."""
     for lane in link.routes:
@@ -185,6 +209,25 @@ def _of_losses(report: Report) -> Iterator[Problem]:
         if spans["failed"] or spans["exported"]:
             fix = f"check the receiver of traces, or {fix}"
         yield Problem(ProblemKind.SPANS, name, "", f"{name}: spans were lost: {lost}", fix, "warning")
+
+
+def _of_versions(reports: Mapping[str, Report]) -> Iterator[Problem]:
+    """Differences are warnings, because every upgrade has them for a while."""
+    programs: dict[str, dict[str, list[str]]] = {}
+    for name, report in sorted(reports.items()):
+        programs.setdefault("Meshfold", {}).setdefault(report.version, []).append(name)
+        if report.app:
+            programs.setdefault(f"the app {report.app}", {}).setdefault(report.app_version, []).append(name)
+    for program, versions in programs.items():
+        if len(versions) > 1:
+            places = (f"{version or 'unknown'} at {_some(names)}" for version, names in versions.items())
+            text = f"nodes run different versions of {program}: {'; '.join(places)}"[:TEXT_CHARS_MAX]
+            yield Problem(ProblemKind.VERSIONS, "", program, text, "finish the upgrade", "warning")
+
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return ", ".join(names[:NAMES_MAX]) + more
 
 
 def _of_voters(reports: Mapping[str, Report], voters: Collection[str]) -> Iterator[Problem]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -21,12 +21,16 @@ __all__ = (
     "GrantList",
     "GrantRevocation",
     "GrantRow",
+    "GrantSource",
     "IssueGrant",
     "LinkCapability",
     "Opens",
     "RevokeGrant",
     "ShowGrant",
 )
+
+#: Why a node has a grant.
+GrantSource = Literal["invitation", "rules", "temporary"]
 
 
 class CapabilityRow(Record, frozen=True):
@@ -47,6 +51,9 @@ class GrantRow(Record, frozen=True):
     not_before_ms: int
     not_after_ms: int
     revoked: bool
+    source: GrantSource
+    #: when the right ends; None if it has no end. The voters renew the grant until then
+    ends_ms: int | None
 
 
 class GrantList(Record, frozen=True):
@@ -62,7 +69,7 @@ class ShowGrant(Record, frozen=True):
 
 
 class LinkCapability(CapabilityRow, frozen=True):
-    """A capability with its limits, such as `EPOCHS 1..3`."""
+    """A capability with its limits, such as `EVENTS_PER_S 100`."""
 
     caveats: list[str]
 

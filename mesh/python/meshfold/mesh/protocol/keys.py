@@ -1,20 +1,25 @@
-"""Calls that list, rotate and shred key epochs."""
+"""Calls that list, rotate and shred key epochs, and fetch the keys of earlier ones."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta
 
 from meshfold.mesh.protocol.call import Call, ChangeRequest, Nothing, Record
 from meshfold.mesh.protocol.policy import SignedChange
 
 __all__ = (
+    "EARLIER_KEY",
     "KEY_DECLARE",
     "KEY_LIST",
     "KEY_ROTATE",
     "KEY_SHRED",
     "DeclareShreddable",
+    "EarlierKey",
     "EpochList",
     "EpochRow",
+    "FetchEarlierKey",
     "RotateKey",
     "Rotation",
     "ShredKey",
@@ -42,6 +47,8 @@ class EpochList(Record, frozen=True):
     epochs: list[EpochRow]
     policy_epoch: int
     suite: int
+    #: when the root of the key tree is rotated for its age, in ms since 1970
+    next_rotation_ms: int
 
 
 class RotateKey(ChangeRequest, frozen=True):
@@ -82,6 +89,36 @@ class Shredding(Record, frozen=True):
     unconfirmed: list[str]
 
 
+class FetchEarlierKey(Record, frozen=True):
+    """Names the address of a route, and the key epochs that a frame of it has."""
+
+    route: str
+    epochs: Annotated[tuple[Annotated[int, Meta(ge=0, le=65_535)], ...], Meta(min_length=7, max_length=7)]
+    #: whether the key of the payloads is needed besides that of the metadata
+    payloads: bool
+
+
+class EarlierKey(Record, frozen=True):
+    """The keys of a route for an epoch that has ended, or why there are none.
+
+    `before_right`: it ended before the sender got its right. `gone`: the key was shredded, or the voters have never had it.
+    `not_ended`: the key comes in a key packet, if it exists.
+    """
+
+    result: Literal["given", "before_right", "gone", "not_ended"]
+    #: by class
+    keys: dict[str, Annotated[bytes, Meta(min_length=32, max_length=32)]] = {}
+
+
+EARLIER_KEY: Final = Call(
+    "earlier_key",
+    FetchEarlierKey,
+    EarlierKey,
+    answered_by="leader",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+)
 KEY_LIST: Final = Call(
     "key_ls", Nothing, EpochList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
 )

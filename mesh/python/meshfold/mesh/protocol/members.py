@@ -1,4 +1,4 @@
-"""Calls that list, retire and remove members, and manage the tokens by which nodes join. Ids are in hex."""
+"""Calls that list, approve, retire and remove members, and manage the tokens by which nodes join. Ids are in hex."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ __all__ = (
     "INVITE_PUT",
     "INVITE_WITHDRAW",
     "MEMBER",
+    "MEMBER_APPROVE",
     "MEMBER_LIST",
     "MEMBER_REMOVE",
     "MEMBER_RETIRE",
@@ -24,7 +25,7 @@ __all__ = (
     "PutInvite",
     "RecordedMember",
     "RecordedMembers",
-    "RefusedCopy",
+    "RefusedCopies",
     "RetiredMember",
     "WhichMember",
     "WithdrawInvite",
@@ -51,6 +52,8 @@ class RecordedMember(Record, frozen=True):
     roles: list[str]
     alive: bool
     retired: bool
+    #: whether it was away for so long that it needs an approval
+    dormant: bool
     voter: bool
     incarnation: str | None
     #: the end of its identity
@@ -73,19 +76,21 @@ class RetiredMember(RecordedMember, frozen=True):
     """A member that is revoked from this policy epoch on."""
 
     policy_epoch: int
+    #: ids of the open tokens that admitted it, or would admit a node of its name
+    tokens: list[str]
 
 
 class ChooseCopy(ChangeRequest, frozen=True):
-    """Names the incarnation that goes on, of a member of which two copies were seen."""
+    """Names the incarnation that goes on, of a member of which several copies were seen."""
 
     node: str
     incarnation: str
 
 
-class RefusedCopy(Record, frozen=True):
-    """The incarnation that is refused from this policy epoch on."""
+class RefusedCopies(Record, frozen=True):
+    """The incarnations that are refused from this policy epoch on."""
 
-    refused: str
+    refused: list[str]
     policy_epoch: int
 
 
@@ -110,7 +115,6 @@ class InviteRow(Record, frozen=True):
     expires_ms: int
     state: Literal["open", "used", "expired"]
     uses: int
-    owners: list[str]
     used: int
 
 
@@ -144,6 +148,15 @@ MEMBER_LIST: Final = Call(
     repeatable=True,
     changes_mesh=False,
 )
+MEMBER_APPROVE: Final = Call(
+    "member_approve",
+    WhichMember,
+    RecordedMember,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
+)
 MEMBER_RETIRE: Final = Call(
     "member_retire",
     WhichMember,
@@ -165,7 +178,7 @@ MEMBER_REMOVE: Final = Call(
 NODE_DECIDE: Final = Call(
     "node_decide",
     ChooseCopy,
-    SignedChange[RefusedCopy],
+    SignedChange[RefusedCopies],
     answered_by="leader",
     timeout_s=10.0,
     repeatable=False,

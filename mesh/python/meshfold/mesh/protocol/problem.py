@@ -29,6 +29,12 @@ class ProblemKind(StrEnum):
     CLOCK = "clock"
     #: two processes run as one node
     CLONE = "clone"
+    #: a member runs from an older image of its folder
+    RESTORED = "restored"
+    #: a member is back after too long, and waits for an approval
+    DORMANT = "dormant"
+    #: a right or a credential ends soon, and nobody renews it
+    ENDING = "ending"
     CONTROL_LOG = "control_log"
     BRIDGE = "bridge"
     BACKLOG = "backlog"
@@ -50,6 +56,7 @@ class ProblemKind(StrEnum):
     UNANSWERED = "unanswered"
     VOTERS = "voters"
     IDLE_TASK = "idle_task"
+    VERSIONS = "versions"
 
 
 #: Problems of one kind that a report lists. Those of routes tend to come by the thousand, and to have one cause.
@@ -65,6 +72,9 @@ _FIXED_TEXT_KINDS: Final = frozenset(
         ProblemKind.SILENT,
         ProblemKind.CLOCK,
         ProblemKind.CLONE,
+        ProblemKind.RESTORED,
+        ProblemKind.DORMANT,
+        ProblemKind.ENDING,
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,
         ProblemKind.BACKLOG,

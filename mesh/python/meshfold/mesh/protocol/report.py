@@ -12,7 +12,7 @@ import msgspec
 
 from meshfold.mesh.protocol.call import Call, Count, Record
 from meshfold.mesh.protocol.elections import GroupRow
-from meshfold.mesh.protocol.figures import Counts, ElectionName, Figure, Measure, Name
+from meshfold.mesh.protocol.figures import Counts, ElectionName, Figure, Measure, Name, VersionText
 from meshfold.mesh.protocol.flow_totals import FlowTotals
 from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.problem import Problem
@@ -82,6 +82,10 @@ class Report(Record, frozen=True, kw_only=True):
     pid: Figure
     started_ms: Figure
     now_ms: Figure
+    #: of Meshfold. These three are empty if they are not known
+    version: VersionText = ""
+    app: VersionText = ""
+    app_version: VersionText = ""
 
     #: the name of its NATS server, and whether it is connected
     server: Name
@@ -97,6 +101,8 @@ class Report(Record, frozen=True, kw_only=True):
     grants_expire_ms: Figure | None
     #: when the first credential of each kind expires
     expires_ms: Counts
+    #: when what it connects with ends: its `login`, and `nats_credentials` and a `tls_certificate` if it was given any
+    connection_ends_ms: Counts = {}
 
     #: what the node itself has noticed. `findings` adds what follows from the figures
     problems: Annotated[list[Problem], msgspec.Meta(max_length=1024)] = []

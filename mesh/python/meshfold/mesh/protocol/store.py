@@ -170,6 +170,10 @@ class Declared(Record, frozen=True):
     #: the retention that holds, and the quota of the writer
     retention: Retention | None = None
     quota: Quota | None = None
+    #: of the route's key, so that a writer that was away does not send under one that was replaced
+    key_epochs: tuple[int, ...] = ()
+    #: the highest run in the labels of this writer
+    last_run: int = 0
 
 
 class FollowRoutes(Record, frozen=True):

@@ -53,7 +53,6 @@ class VoterRow(Record, frozen=True):
     #: the last entry of the control log that it has applied
     applied: int | None
     trouble: str
-    issuer_until_ms: int | None
 
 
 class VoterListing(Record, frozen=True):
@@ -64,6 +63,8 @@ class VoterListing(Record, frozen=True):
     leader: str | None
     #: None if this node has no policy
     grace_s: float | None
+    #: when the term of their issuers ends, unless a majority of them renews it
+    issuers_until_ms: int
     voters: list[VoterRow]
 
 

@@ -9,12 +9,12 @@ A node whose heartbeats are refused for their time is asked, too: either its clo
 from __future__ import annotations
 
 import asyncio
-import logging
 from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError
+from meshfold.core.logs import get_logger
 from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
@@ -37,7 +37,7 @@ MEMBERS_MAX: Final = 5
 #: Nodes with refused heartbeats that are asked at once.
 SUSPECTS_MAX: Final = 16
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class _Differing(NamedTuple):

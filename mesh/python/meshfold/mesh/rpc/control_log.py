@@ -52,8 +52,8 @@ TRANSIENT: Final = (TransportTimeout, TransportClosed, NotLeader)
 class NodeLog:
     """The control log for users of a node. Each call returns a `Reply`: await it, or call its `result()`.
 
-    Keys of applications are `app/OWNER/...`. A node may write the keys of its own name, and those of other owners if it was
-    granted that.
+    Keys of applications are `app/OWNER/...`. A node may write the keys of its own name, and those of other owners if its
+    role `publishes` `OWNER/>`.
     """
 
     def __init__(

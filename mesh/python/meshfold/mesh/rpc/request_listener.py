@@ -7,7 +7,6 @@ sender may not.
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
@@ -24,6 +23,7 @@ from meshfold.core.errors import (
     TransportClosed,
     WiringError,
 )
+from meshfold.core.logs import get_logger
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
 from meshfold.mesh.member.connection import BrokerConnection
@@ -42,7 +42,7 @@ from meshfold.security.open import RESTARTED
 
 __all__ = ("Outcome", "RequestListener")
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 Request = TypeVar("Request", bound=Query | Write)
 #: What the work on a request returns: at once, or later.

@@ -104,11 +104,11 @@ class Collector:
         entry, route, frame = stored
         self._trust.require(Action.REPLAY_READ, route)
         opener = self._sealing.opener
-        tag = Header.parse(frame).sender_tag
+        header = Header.parse(frame)
+        tag = header.sender_tag
         if not is_mirror(route.address):
-            opener.verify_stored(
-                route.addr, frame, await self._log.proofs.writer(route.addr, tag, entry), route.secrecy
-            )
+            writer = await self._log.proofs.writer(route.addr, tag, header.incarnation, entry)
+            opener.verify_stored(route.addr, frame, writer, route.secrecy)
             self._found.append((b"", frame))
         elif (
             tag != self._me.identity.tag

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from meshfold.core.errors import ConfigError, FrameRejected
+from meshfold.core.formats import Format
 from meshfold.mesh.base.files import read_named, write_private
 from meshfold.mesh.base.folders import FolderLock
 from meshfold.mesh.protocol.site_names import link_node
@@ -54,6 +55,7 @@ class LinkFolder:
 
     :param state_dir: the state folder of the mesh, or of the link's node if that has joined
     :raises ConfigError: if `site` is not a valid name
+    :raises NewerFormat: if a newer version has written the folder
     """
 
     def __init__(self, state_dir: Path, site: str) -> None:
@@ -61,6 +63,7 @@ class LinkFolder:
         #: the name of the node that runs it
         self.node = link_node(site)
         self.path = state_dir / "links" / site
+        Format.LINK_FOLDER.check_folder(self.path)
         self.journal = self.path / "journal.db"
 
     @classmethod
@@ -118,6 +121,7 @@ class LinkFolder:
 
         :raises OSError: if they cannot be written
         """
+        Format.LINK_FOLDER.mark_folder(self.path)
         write_private(self.path / FILE, msgspec.json.format(msgspec.json.encode(settings)))
 
     def admit(self, settings: LinkSettings, card: Card, now_ms: int) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from meshfold.core.formats import Format
 from meshfold.mesh.sites.chunk_runs import RUN_MAX
 from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.messages import Mark, Parcel, encode
@@ -248,5 +249,5 @@ def open_journal(path: Path) -> Generator[LinkJournal]:
     :raises StoreDamaged: if the file is damaged
     """
     fix = "remove it; the link fills it again from this mesh's store and from the other site"
-    with typed_errors(path, if_damaged=fix), contextlib.closing(connect(path)) as db:
+    with typed_errors(path, if_damaged=fix), contextlib.closing(connect(path, Format.LINK_JOURNAL)) as db:
         yield LinkJournal(db)

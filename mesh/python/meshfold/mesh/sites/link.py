@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
@@ -21,6 +20,7 @@ from meshfold.core.errors import (
     MeshfoldError,
     WiringError,
 )
+from meshfold.core.logs import get_logger
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import administers, holds_action
 from meshfold.mesh.member.enrolment.link_grants import carried, carries, selects
@@ -55,7 +55,7 @@ MEET_S: Final = 0.2
 #: Seconds between two commits, at least.
 STEP_S: Final = 0.01
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 async def run_link(

@@ -46,7 +46,7 @@ LABEL_HEADER: Final = "Mf-Label"
 SNAPSHOT_SCHEMA: Final = b"snapshot"
 MAC_BYTES: Final = 16
 TICKETS_CACHED: Final = 256
-_LABEL: Final = struct.Struct(">8sQQI32s")
+_LABEL: Final = struct.Struct(">8sQQI32s8s")
 _ENVELOPE: Final = struct.Struct(">QB")
 #: Added to the length of the origin if a description follows it.
 _DESCRIBED: Final = 128
@@ -206,6 +206,8 @@ class Label(NamedTuple):
     number: int
     events: int
     digest: bytes
+    #: that of the writer's process, so that a refused copy of the node gets no attestation
+    incarnation: bytes = bytes(8)
 
     def encode(self, ticket: bytes, subject: str, size_bytes: int) -> str:
         """Return the value of the header, for a message with this subject and size."""

@@ -129,9 +129,16 @@ class MeshBatches:
         if state is not None:
             self.missing.learn(route, state)
 
+    def _may_skip(self, route: Route[Any]) -> bool:
+        """The values of a `latest` route, and the state of work, are wrong without their beginning."""
+        state = self.entries.following.routes.get(route.address)
+        return route.addr.layer != "internal" and state is not None and state.contract != "latest"
+
     async def _take(self, frame: StoredFrame) -> Batch | None:
         route = frame.route
-        opened = await self._opener.open(frame, self._actions[route.address], self.numbering)
+        opened = await self._opener.open(
+            frame, self._actions[route.address], self.numbering, may_skip=self._may_skip(route)
+        )
         if opened is None:
             return None
         await self._ask_if_missing(route, opened)
@@ -181,7 +188,7 @@ class Follower:
     async def next(self) -> Batch:
         """Return the next batch. It waits for the broker and the voters. Cancelling it loses nothing, and neither does an error.
 
-        :raises GrantDenied: if this node may not read a route, or needs REPLAY_READ for the next frame
+        :raises GrantDenied: if this node may not read a route, or got its right after the next frame was stored
         :raises ConfigError: if the server has no JetStream
         """
         while (batch := await self.poll()) is None:

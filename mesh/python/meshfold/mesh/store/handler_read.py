@@ -74,7 +74,7 @@ class HandlerRead(CursorRead):
 
     async def _begin(self) -> None:
         stored = self._log.stored_as(self.route)
-        if not self._trust.book.probe(self._me.identity.tag, Action.OWN, stored.addr).allowed:
+        if not self._trust.allows(Action.OWN, stored):
             self._trust.require(Action.PAYLOAD_OPEN, stored)
         await self.cursor.open()
         await self.cursor.start(saves=True)

@@ -41,6 +41,7 @@ NO_STREAM: Final = 10059
 NO_PLACEMENT: Final = 10005
 TOO_MANY_CONSUMERS: Final = 10026
 OTHER_STREAM: Final = 10060
+RUN_MAX: Final = 2**64 - 1
 
 T = TypeVar("T")
 
@@ -104,6 +105,7 @@ class JetStream:
         self._subscribing = asyncio.Lock()
         self._subscribed = False
         self._tokens = _random_tokens()
+        self._run = 0
         self._labels = itertools.count(1)
         #: how often the connection was lost; the server may have restarted each time
         self.outages = 0
@@ -196,8 +198,11 @@ class JetStream:
         me = self._me
         digest = hashlib.sha256(data).digest()
         # The times of start records rise even if the clock is set back.
-        run = me.start_record.hlc if me.start_record is not None else me.started_ms << 16
-        label = Label(me.identity.tag, run, next(self._labels), events, digest)
+        self._run = self._run or (me.start_record.hlc if me.start_record is not None else me.started_ms << 16)
+        if declared.last_run > self._run:
+            # Another copy of this node has started later, and was refused or has ended. Lower labels count as repeats.
+            self._run = min(declared.last_run + 1, RUN_MAX)
+        label = Label(me.identity.tag, self._run, next(self._labels), events, digest, me.graph.incarnation)
         headers = {
             "Nats-Expected-Stream": declared.stream,
             LABEL_HEADER: label.encode(declared.ticket, subject, len(data)),

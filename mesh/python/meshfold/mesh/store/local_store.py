@@ -18,6 +18,7 @@ from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, TypeVar
 
 from meshfold.core.errors import StoreUnavailable
+from meshfold.core.formats import Format
 from meshfold.mesh.store.row_log import SALT_BYTES, Row, RowLog
 from meshfold.mesh.store.sqlite import connect, typed_errors, unavailable
 
@@ -55,7 +56,8 @@ class OutboxTotals(NamedTuple):
 class LocalStore:
     """Runs its calls in order, in a thread of its own. The file is created at the first one.
 
-    Every call raises `StoreUnavailable` if the disk is full or fails, and `StoreDamaged` if the file is damaged.
+    Every call raises `StoreUnavailable` if the disk is full or fails, `StoreDamaged` if the file is damaged, and
+    `NewerFormat` if a newer version has written it.
     """
 
     def __init__(self, path: Path) -> None:
@@ -99,7 +101,7 @@ class LocalStore:
         with typed_errors(self._path, if_damaged=_IF_DAMAGED):
             try:
                 if self._db is None:
-                    self._db = connect(self._path, first=_SETTINGS, autocommit=True)
+                    self._db = connect(self._path, Format.LOCAL_STORE, first=_SETTINGS, autocommit=True)
                     self._db.executescript(_TABLES)
                     self._log.recover(_note(self._db, _SALT))
                 return work(self._db)
@@ -153,6 +155,18 @@ class LocalStore:
                     db.executemany("DELETE FROM notes WHERE key = ?", removed)
 
         return self._call(work)
+
+    async def replace(self, rows: Sequence[Row]) -> None:
+        """Give rows that were written other frames. Those that were deleted meanwhile stay deleted."""
+
+        def work(db: sqlite3.Connection) -> None:
+            with self._transaction(db):
+                db.executemany(
+                    "UPDATE outbox SET frames = ? WHERE route = ? AND number = ?",
+                    ((row.frames, row.route, row.number) for row in rows),
+                )
+
+        await self._call(work)
 
     async def note(self, key: str) -> bytes | None:
         """Return a note, or None."""

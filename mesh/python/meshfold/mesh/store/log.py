@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Sequence
 from typing import Any, Final, Literal
 
@@ -13,12 +12,12 @@ from msgspec import structs
 from meshfold.consensus import Token
 from meshfold.core import Address, Route
 from meshfold.core.errors import (
-    KeyMissing,
     MeshfoldError,
     StoreDamaged,
     TransportTimeout,
     WiringError,
 )
+from meshfold.core.logs import get_logger
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.converters import sent_description
 from meshfold.mesh.live.batch import Batch
@@ -61,15 +60,16 @@ from meshfold.mesh.protocol.store import (
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.allowance import Allowance
+from meshfold.mesh.store.current_keys import CurrentKeys
+from meshfold.mesh.store.earlier_keys import EarlierKeys
 from meshfold.mesh.store.entry import EntryHeader, Origin, Sealable, events_in, fill_entries, pack
 from meshfold.mesh.store.entry_reader import RETRY_S, EntryReader
 from meshfold.mesh.store.follower import Follower, MeshBatches
 from meshfold.mesh.store.jetstream import JetStream
-from meshfold.mesh.store.opening import KEY_POLL_S, StoredOpener, key_is_gone
+from meshfold.mesh.store.opening import StoredOpener
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
 from meshfold.mesh.store.schemas import StoredSchemas
-from meshfold.security import Header, Identity, Opened
 from meshfold.security.seal import BatchFields
 from meshfold.security.stored import stored_address
 
@@ -90,7 +90,7 @@ DECLARING_MAX: Final = 16
 #: What an entry takes in the stream besides its route's address and its data, at most.
 ENTRY_OVERHEAD_BYTES: Final = 384
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class DurableLog:
@@ -115,12 +115,21 @@ class DurableLog:
         self._records = records
         self._requester = requester
         self._voters = voters
-        self._policy_sync = policy_sync
+        self.policy_sync = policy_sync
         self._rule = rule
+        earlier_keys = EarlierKeys(me, trust, sealing.keyring, voters)
+        self.current_keys = CurrentKeys(me, sealing, earlier_keys)
         self.jetstream = JetStream(me, connection)
-        self.proofs = Proofs(me.clock, trust.directory, trust.book, voters)
+        self.proofs = Proofs(me.clock, trust.directory, trust.book, trust.starts, voters)
         self.opener = StoredOpener(
-            me, trust, sealing, policy_sync, self.proofs, records.problems, StoredSchemas(voters)
+            me,
+            trust,
+            sealing,
+            policy_sync,
+            self.proofs,
+            records.problems,
+            StoredSchemas(voters),
+            earlier_keys,
         )
         #: the last query `durable_declare` of each route, and its answer
         self._declared: dict[str, tuple[Declare, Declared]] = {}
@@ -186,7 +195,11 @@ class DurableLog:
     def stamp(self, route: Route[Any]) -> int | None:
         """Return a timestamp for `seal`, or None while keys are missing or the policy is too old."""
         stamp = self._me.clock.stamp()
-        return stamp if self._rule.may_seal(route, stamp >> 16) else None
+        return stamp if self.may_seal(route, stamp) else None
+
+    def may_seal(self, route: Route[Any], stamp: int) -> bool:
+        """Return whether the policy is recent enough, and the keys for a timestamp are here."""
+        return self._rule.may_seal(route, stamp >> 16)
 
     async def wait_for_stamp(self, route: Route[Any]) -> int:
         """Return a timestamp for `seal` as soon as there is one.
@@ -194,9 +207,17 @@ class DurableLog:
         :raises GrantDenied: if this node does not own the route any more
         """
         while (stamp := self.stamp(route)) is None:
-            self._trust.require(Action.OWN, route)
+            self.require_ownership(route)
             await asyncio.sleep(RETRY_S)
         return stamp
+
+    def require_only_copy(self) -> None:
+        """:raises FrameRejected: while this node runs twice, and if an operator has refused this copy"""
+        self._trust.starts.check_copy(self._me.identity.tag, self._me.graph.incarnation)
+
+    def require_ownership(self, route: Route[Any]) -> None:
+        """:raises GrantDenied: if this node does not own the route any more"""
+        self._trust.require(Action.OWN, route)
 
     def seal(
         self,
@@ -206,10 +227,13 @@ class DurableLog:
         envelope: EntryHeader,
         schema_id: bytes | None = None,
         address: Address | None = None,
+        *,
+        as_draft: bool = False,
     ) -> list[bytes]:
         """Return the frames of a batch. They are always signed, also on a route with secrecy `group`.
 
         :param address: what the frames are bound to, if they hold no events
+        :param as_draft: encrypts them for this node alone, which is always possible. `current_keys` reseals them
         :raises TooLarge: if it has more than 64 MiB
         """
         fields: BatchFields = {
@@ -224,7 +248,7 @@ class DurableLog:
         if address is None and fields["schema_id"] == route.schema.id and not self._is_declared(route):
             # The frame may wait in the outbox until a later program, with another schema, sends it.
             envelope = envelope._replace(description=sent_description(route.schema))
-        sealer = self._sealing.sealer
+        sealer = self._sealing.draft_sealer if as_draft and route.secrecy != "none" else self._sealing.sealer
         address = stored_address(address or route.addr)
         meta = envelope.wrap(batch.meta)
         payload = batch.payload
@@ -234,27 +258,6 @@ class DurableLog:
         if len(meta) <= INLINE_BYTES_MAX:
             frames.append(sealer.events(address, meta=meta, payload=b"", **fields))
         return [frame.whole() for frame in frames]
-
-    async def open(
-        self, route: Route[Any], address: Address, frame: bytes, writer: Identity
-    ) -> Opened | None:
-        """Open a frame that `seal` made for an address. Wait for its key, and return None if that was shredded.
-
-        :raises GrantDenied: if this node needs REPLAY_READ for the key
-        :raises FrameRejected: if it is not valid
-        """
-        attempts = 0
-        while True:
-            try:
-                return self._sealing.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
-            except KeyMissing:
-                attempts += 1
-            if key_is_gone(
-                self._me, self._trust, self._sealing.keyring, route, Header.parse(frame), attempts
-            ):
-                return None
-            self._policy_sync.request_keys()
-            await asyncio.sleep(KEY_POLL_S)
 
     async def require_room(self, route: Route[Any], sizes: Sequence[int]) -> None:
         """Return if entries of these sizes fit into this node's quota together. Raises as `Allowance.require`."""
@@ -268,7 +271,7 @@ class DurableLog:
         :raises GrantDenied: if this node does not own the route any more
         :raises MeshfoldError: as `JetStream.request` and `Allowance.require`
         """
-        self._trust.require(Action.OWN, route)
+        self.require_ownership(route)
         size_bytes = _stored_bytes(route, len(data))
         await self._allowance.require(route.address, size_bytes)
         timeout_s = min(ACK_S + len(data) * 2**self._timeouts / LINK_BYTES_PER_S, ACK_S_MAX)

@@ -41,7 +41,7 @@ class Numbering:
         self.entry_seq = 0
         self._chunks = Reassembly()
         self._entries_since_chunk = 0
-        #: events that were skipped because the reader had them, and because their keys do not exist
+        #: events that were skipped because the reader had them, and because it gets no key for them
         self.duplicates = 0
         self.unreadable = 0
         #: called with the header of each frame whose key has never existed
@@ -67,14 +67,17 @@ class Numbering:
         # An output of work that was stored again. Its origin is sealed, so its time has to tell.
         return self.position.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc)
 
-    def add_unreadable(self, route: Route[Any], header: Header, *, shredded: bool) -> None:
-        """Pass the events of a frame whose key was shredded, or has never existed."""
+    def add_unreadable(self, route: Route[Any], header: Header, *, is_forged: bool) -> None:
+        """Pass the events of a frame whose key this node does not get.
+
+        :param is_forged: whether the key has never existed
+        """
         if header.schema_id != SNAPSHOT_SCHEMA:
             source = route.addr.tag + header.sender_tag + header.incarnation
             self.position.touch(source).add(header.first_seq, header.first_seq + header.n_events - 1)
             self.unreadable += header.n_events
             self.position.missed += header.n_events
-            if not shredded and self.on_forged_key is not None:
+            if is_forged and self.on_forged_key is not None:
                 self.on_forged_key(header)
 
     def previous(self, route: Route[Any], opened: Opened) -> Seen | None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, Literal
 
-from meshfold.core import Route
-from meshfold.core.errors import GrantDenied, KeyMissing
+from meshfold.core import Address, Route
+from meshfold.core.errors import FrameRejected, KeyMissing
+from meshfold.core.logs import get_logger
 from meshfold.core.model.problems import Problems
 from meshfold.core.model.registry import Action
 from meshfold.mesh.live.batch import Batch
@@ -16,64 +17,30 @@ from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.rpc.voter_client import TRANSIENT
+from meshfold.mesh.store.earlier_keys import EarlierKeys
 from meshfold.mesh.store.entry import is_for_reader
 from meshfold.mesh.store.frames import StoredFrame
 from meshfold.mesh.store.numbering import Numbering
 from meshfold.mesh.store.proofs import Proofs
 from meshfold.mesh.store.schemas import StoredSchemas
-from meshfold.security import Header, Keyring, Opened
+from meshfold.security import Header, Identity, Opened
 from meshfold.security.epochs import unpack_vector
 
-__all__ = ("KEY_POLL_S", "StoredOpener", "key_is_gone")
+__all__ = ("StoredOpener",)
 
 #: Seconds between two attempts to open a frame whose key is missing.
 KEY_POLL_S: Final = 0.1
-#: Attempts before the key of an earlier epoch counts as not granted, and before an epoch counts as one that does not exist.
-PAST_KEY_ATTEMPTS: Final = 10
+#: Attempts before an epoch that is ahead counts as one that does not exist.
 NEXT_KEY_ATTEMPTS: Final = 900
-#: Attempts after which a missing key is a problem.
-PROBLEM_ATTEMPTS: Final = 50
+#: Seconds after which a missing key is a problem.
+PROBLEM_S: Final = 5.0
 #: An attempt counts only if the voters were heard within this time.
 VOTERS_HEARD_MS: Final = 15_000
 
+_NoKey = Literal["before_right", "gone"]
 
-def _is_shredded(keyring: Keyring, route: Route[Any], header: Header) -> bool:
-    epoch = (route.addr.tokens, unpack_vector(header.key_epochs))
-    return any(raised.shredded and (raised.path, raised.vector) == epoch for raised in keyring.epochs.raises)
-
-
-def key_is_gone(
-    me: ThisNode, trust: MeshTrust, keyring: Keyring, route: Route[Any], header: Header, attempts: int
-) -> bool:
-    """Whether the epoch of a frame was shredded, or never existed.
-
-    :raises GrantDenied: if it has ended, and this node was not given its key
-    """
-    vector = unpack_vector(header.key_epochs)
-    tokens = route.addr.tokens
-    epochs = keyring.epochs
-    name = me.identity.name
-    if _is_shredded(keyring, route, header):
-        return True
-    current = epochs.vector(tokens, me.clock.now_ms())
-    if vector < current and attempts >= PAST_KEY_ATTEMPTS:
-        # A grant to read since a time gives no key that began before, whatever may be replayed.
-        limited = any(
-            trust.book.opens_since(me.identity.tag, action, route.addr)
-            for action in (Action.META_READ, Action.PAYLOAD_OPEN)
-        )
-        reading = " --action META_READ --action PAYLOAD_OPEN" if limited else ""
-        raise GrantDenied(
-            f"{name} may not REPLAY_READ {route.text}: events of policy epoch {header.policy_epoch} are stored"
-            " under a key that was replaced",
-            fix=f"to allow it, run: meshfold grant issue {name} {route.text}{reading} --action REPLAY_READ"
-            f" --caveat epochs=0..{trust.policy_epoch}",
-            principal=name,
-            action="REPLAY_READ",
-            route=route.text,
-            because="no grant includes that key, or it is older than the newest 1,024 that the grants include",
-        )
-    return vector > current and attempts >= NEXT_KEY_ATTEMPTS
+_log = get_logger("meshfold.mesh")
 
 
 class StoredOpener:
@@ -88,6 +55,7 @@ class StoredOpener:
         proofs: Proofs,
         problems: Problems,
         schemas: StoredSchemas,
+        earlier_keys: EarlierKeys,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -96,15 +64,14 @@ class StoredOpener:
         self._proofs = proofs
         self._problems = problems
         self.schemas = schemas
+        self.earlier_keys = earlier_keys
         #: An unknown epoch in an entry from before this time has never existed, because the voters were heard long enough since.
         self._settled_ns = 0
 
     def action_for(self, route: Route[Any]) -> Action:
         """Return the right with which this node can read the most of a route."""
         allowed = (
-            action
-            for action in (Action.PAYLOAD_OPEN, Action.OWN)
-            if self._trust.book.probe(self._me.identity.tag, action, route.addr).allowed
+            action for action in (Action.PAYLOAD_OPEN, Action.OWN) if self._trust.allows(action, route)
         )
         return next(allowed, Action.META_READ)
 
@@ -117,10 +84,14 @@ class StoredOpener:
         whole = numbering.whole(frame.route, opened)
         return None if whole is None else numbering.add(frame.entry, frame.route, whole, description)
 
-    async def open(self, frame: StoredFrame, action: Action, numbering: Numbering) -> Opened | None:
+    async def open(
+        self, frame: StoredFrame, action: Action, numbering: Numbering, *, may_skip: bool = False
+    ) -> Opened | None:
         """Open a frame, and wait for its key if that can still come. Return None if it is not needed or never will.
 
-        :raises GrantDenied: if this node does not have the right, or needs REPLAY_READ for the frame
+        :param may_skip: whether a reader begins behind the events from before its right, and counts them. Once it has begun, it
+            stops at such events, so that a right that had a break loses nothing
+        :raises GrantDenied: if this node does not have the right, or got it after the frame's key was replaced
         :raises FrameRejected: if the frame is not valid, or its writer was not entitled
         """
         route = frame.route
@@ -129,41 +100,92 @@ class StoredOpener:
         payloads = action is not Action.META_READ
         if not is_for_reader(header, payloads=payloads):
             return None
-        sender = await self._proofs.writer(route.addr, header.sender_tag, frame.entry)
-        began_ns = self._me.clock.now_ms() * 10**6
-        subject = f"key for {id(numbering)}"
+        sender = await self._proofs.writer(route.addr, header.sender_tag, header.incarnation, frame.entry)
+        try:
+            opened = self._sealing.opener.open_stored(
+                route.addr, frame.data, sender, route.secrecy, payloads=payloads
+            )
+        except KeyMissing:
+            if numbering.has(route, header):
+                return None
+            result = await self._open_later(
+                route, route.addr, frame.data, sender, payloads, frame.entry.time_ns
+            )
+            if isinstance(result, str):
+                self._pass(route, header, numbering, result, may_skip)
+                return None
+            opened = result
+        numbering.position.first_keys.setdefault(route.address, header.key_epochs)
+        return opened
+
+    def _pass(
+        self, route: Route[Any], header: Header, numbering: Numbering, why: _NoKey, may_skip: bool
+    ) -> None:
+        """Count the events of a frame without a key. Raises as `open`."""
+        if why == "before_right":
+            refusal = self.earlier_keys.refusal(route, header)
+            first_key = numbering.position.first_keys.get(route.address)
+            if not may_skip or (first_key is not None and first_key <= header.key_epochs):
+                raise refusal
+            if not numbering.unreadable:
+                _log.warning("a reader begins behind some stored events: %s", refusal)
+        is_shredded = self._sealing.keyring.is_shredded(route.addr, unpack_vector(header.key_epochs))
+        numbering.add_unreadable(route, header, is_forged=why == "gone" and not is_shredded)
+
+    async def open_bound(
+        self, route: Route[Any], address: Address, frame: bytes, writer: Identity
+    ) -> Opened | None:
+        """Open a frame that `DurableLog.seal` made for an address. Wait for its key, and return None if that is gone.
+
+        :raises GrantDenied: as `open`
+        :raises FrameRejected: if it is not valid
+        """
+        with contextlib.suppress(KeyMissing):
+            return self._sealing.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
+        result = await self._open_later(route, address, frame, writer, True, None)
+        if result == "before_right":
+            raise self.earlier_keys.refusal(route, Header.parse(frame))
+        return None if isinstance(result, str) else result
+
+    async def _open_later(
+        self,
+        route: Route[Any],
+        address: Address,
+        frame: bytes,
+        sender: Identity,
+        payloads: bool,
+        stored_ns: int | None,
+    ) -> Opened | _NoKey:
+        """Fetch the key of an earlier epoch, or wait for that of a later one. A writer that invents many makes a reader wait once."""
+        clock = self._me.clock
+        header = Header.parse(frame)
+        began_ns = clock.now_ms() * 10**6
+        is_settled = stored_ns is not None and stored_ns < self._settled_ns
+        subject = f"key for {id(frame)}"
+        what = f"a reader of {route.text} waits for the key of events that {sender.name} has stored"
+        report = partial(self._problems.report, subject, what, fix="check that this node reaches the voters")
+        timer = asyncio.get_running_loop().call_later(PROBLEM_S, report)
         attempts = 0
         try:
-            for looks in itertools.count():
+            while True:
+                # A forged answer says nothing about the frame.
+                with contextlib.suppress(FrameRejected, *TRANSIENT):
+                    result = await self.earlier_keys.fetch(route, header.key_epochs, payloads=payloads)
+                    if result == "gone" or result == "before_right":
+                        return result
                 with contextlib.suppress(KeyMissing):
                     return self._sealing.opener.open_stored(
-                        route.addr, frame.data, sender, route.secrecy, payloads=payloads
+                        address, frame, sender, route.secrecy, payloads=payloads
                     )
-                attempts += self._trust.policy.in_grace(self._me.clock.mono_ms(), VOTERS_HEARD_MS)
-                if numbering.has(route, header) or self._give_up(frame, header, numbering, attempts):
-                    break
-                if looks == PROBLEM_ATTEMPTS:
-                    what = (
-                        f"a reader of {route.text} waits for the key of events that {sender.name} has stored"
-                    )
-                    self._problems.report(subject, what, fix="check that this node reaches the voters")
+                attempts += self._trust.policy.in_grace(clock.mono_ms(), VOTERS_HEARD_MS)
+                current = self._sealing.keyring.epochs.vector(route.addr.tokens, clock.now_ms())
+                if unpack_vector(header.key_epochs) > current and (
+                    is_settled or attempts >= NEXT_KEY_ATTEMPTS
+                ):
+                    self._settled_ns = max(self._settled_ns, 0 if is_settled else began_ns)
+                    return "gone"
                 self._policy_sync.request_keys()
                 await asyncio.sleep(KEY_POLL_S)
         finally:
+            timer.cancel()
             self._problems.clear(subject)
-        if attempts >= NEXT_KEY_ATTEMPTS:
-            self._settled_ns = max(self._settled_ns, began_ns)
-        return None
-
-    def _give_up(self, frame: StoredFrame, header: Header, numbering: Numbering, attempts: int) -> bool:
-        """Pass a frame if its key will never come. A writer that invents many epochs makes the reader wait only once."""
-        keyring = self._sealing.keyring
-        route = frame.route
-        is_ahead = unpack_vector(header.key_epochs) > keyring.epochs.vector(
-            route.addr.tokens, self._me.clock.now_ms()
-        )
-        is_settled = is_ahead and frame.entry.time_ns < self._settled_ns
-        if not is_settled and not key_is_gone(self._me, self._trust, keyring, route, header, attempts):
-            return False
-        numbering.add_unreadable(route, header, shredded=_is_shredded(keyring, route, header))
-        return True

@@ -7,20 +7,19 @@ stay in every cut while it is not installed.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from meshfold.core import Graph
 from meshfold.core.errors import StoreDamaged
+from meshfold.core.formats import Format
 from meshfold.core.operators.graph_state import GraphState, capture_state, restore_state
 
 if TYPE_CHECKING:
     from meshfold.core.actors.spec import Note
 
 __all__ = ("OperatorStates",)
-
-_VERSION: Final = 1
 
 
 class OperatorStates:
@@ -50,7 +49,7 @@ class OperatorStates:
             network = name.partition("/")[0]
             if self._networks.get(network) is None:
                 networks.get(network, own)[name] = states
-        return msgspec.msgpack.encode((_VERSION, own, networks))
+        return msgspec.msgpack.encode((Format.OPERATOR_STATES.version, own, networks))
 
     def load(self, data: bytes) -> list[str]:
         """Restore the operators outside of networks. Return the names of those that are not installed.
@@ -58,6 +57,7 @@ class OperatorStates:
         :raises WiringError: if a state does not fit its operator
         :raises StoreDamaged: if `dump` did not write the data
         """
+        Format.OPERATOR_STATES.check_record(data, "durable.db")
         form = tuple[int, GraphState, dict[str, GraphState]]
         try:
             version, own, networks = msgspec.msgpack.decode(data, type=form)
@@ -65,7 +65,7 @@ class OperatorStates:
             version = 0
             own = {}
             networks = {}
-        if version != _VERSION:
+        if version != Format.OPERATOR_STATES.version:
             raise StoreDamaged(
                 "the saved states of the operators cannot be read", path="durable.db", offset=0
             )

@@ -7,6 +7,7 @@ retention and the outbox's size allow, so that a broker which loses data can be 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
@@ -14,6 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from meshfold.core.errors import StoreUnavailable
 from meshfold.mesh.protocol.store import Declared, Retention
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX, pack
 from meshfold.mesh.store.local_store import LocalStore, OutboxTotals
@@ -27,6 +29,8 @@ RECENT_BYTES_MAX: Final = 16 * 1024 * 1024
 RECEIPTS_SAVED_MAX: Final = 4096
 #: Unsent rows are a backlog if the oldest has waited so long.
 BACKLOG_MS: Final = 2000
+#: Seconds that resealed rows wait for the disk.
+REPLACE_S: Final = 1.0
 
 
 class BrokerReceipt(NamedTuple):
@@ -41,6 +45,8 @@ class _Progress(msgspec.Struct):
     declared: Declared | None = None
     confirmed: int = 0
     receipts: list[BrokerReceipt] = []
+    #: for when every row was evicted
+    stamp: int = 0
 
 
 class Outbox:
@@ -63,19 +69,25 @@ class Outbox:
         self.events = self.size_bytes = 0
         self._recent: deque[Row] = deque()
         self._recent_bytes = 0
-        self._saved = b""
+        #: the timestamp of the last events, of whichever run
+        self.stamp = 0
+        self._saved = _Progress()
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
         #: called by `notify`
         self.on_change: Callable[[], None] = lambda: None
 
     async def open(self) -> None:
         """Continue where the last run stopped."""
-        self._saved = await self._store.note(f"outbox/{self._route}") or msgspec.msgpack.encode(_Progress())
-        progress = msgspec.msgpack.decode(self._saved, type=_Progress)
+        if note := await self._store.note(f"outbox/{self._route}"):
+            self._saved = msgspec.msgpack.decode(note, type=_Progress)
+        progress = self._saved
         self.declared = progress.declared
         self.confirmed = progress.confirmed
         self.receipts = deque(progress.receipts)
         last, self.events, self.size_bytes = await self._store.totals(self._route)
+        newest = await self._store.rows(self._route, last - 1, 1)
+        # A row has only the milliseconds of its timestamp.
+        self.stamp = max([progress.stamp, *((row.at_ms << 16) + 0xFFFF for row in newest)])
         self.last = self.written = max(last, self.sent)
         self.is_open = True
         self.notify()
@@ -83,9 +95,10 @@ class Outbox:
     async def save(self) -> None:
         """Save how far the rows were sent. Without it they are only sent once more."""
         receipts = list(islice(self.receipts, RECEIPTS_SAVED_MAX))
-        progress = msgspec.msgpack.encode(_Progress(self.declared, self.confirmed, receipts))
+        progress = _Progress(self.declared, self.confirmed, receipts, self._saved.stamp)
         if progress != self._saved:
-            await self._store.write((), {f"outbox/{self._route}": progress})
+            progress.stamp = self.stamp
+            await self._store.write((), {f"outbox/{self._route}": msgspec.msgpack.encode(progress)})
             self._saved = progress
 
     @property
@@ -165,6 +178,18 @@ class Outbox:
                     break
                 rows.append(row)
         return rows
+
+    async def replace(self, rows: list[Row]) -> None:
+        """Keep resealed rows in place of the earlier ones, so that a repeat has the same bytes.
+
+        A disk that fails or hangs keeps the earlier ones. It must not hold up the sending, which is what makes room on it.
+        """
+        by_number = {row.number: row for row in rows}
+        self._recent = deque(by_number.get(row.number, row) for row in self._recent)
+        with contextlib.suppress(TimeoutError, StoreUnavailable):
+            async with asyncio.timeout(REPLACE_S):
+                await self.until(lambda: self.written >= rows[-1].number)
+                await self._store.replace(rows)
 
     async def evict(self, retention: Retention, now_ms: int) -> None:
         """Delete confirmed rows that the broker need not keep any more, or that take the space for new ones."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import sys
 import threading
 from typing import Any, Final
@@ -12,6 +11,7 @@ from typing import Any, Final
 from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import Fenced, MeshfoldError, TransportTimeout, WiringError
+from meshfold.core.logs import get_logger
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.base.reply import Reply, is_inside
 from meshfold.mesh.live.base import Bridge, Level
@@ -37,7 +37,7 @@ CLOSE_S: Final = 3.0
 #: Bytes by which one cut may exceed the size of the outbox.
 CUT_BYTES_MAX: Final = 256 * 1024 * 1024
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class DurableShare(Bridge):
@@ -118,7 +118,7 @@ class DurableShare(Bridge):
                 self.writer.add,
             )
             self._storing.spawn("writing snapshots", self._compact(snapshots))
-        await self.outbox.until(lambda: self._sender.started or self.writer.refusal)
+        await self.outbox.until(lambda: self._is_ready() or self.writer.refusal)
         self._show_state()
 
     def _halt(self) -> None:
@@ -128,8 +128,12 @@ class DurableShare(Bridge):
     def _show_state(self) -> None:
         if refusal := self.writer.refusal:
             self._fail(refusal)
-        elif self._sender.started:
+        elif self._is_ready():
             self._recover()
+
+    def _is_ready(self) -> bool:
+        """Without voters it records, and cannot learn whether they accept the route."""
+        return self._sender.started or not self._log.policy_sync.hears_voters
 
     async def _each_round(self) -> None:
         if self.outbox.receipts:
@@ -174,9 +178,13 @@ class DurableShare(Bridge):
             self.in_cut
             or (len(self.staged) < STAGED_MAX + min(writing, STAGED_MAX) and not self.outbox.is_full)
         ):
-            if (stamp := self._log.stamp(self.route)) is None:
+            # Readers tell the runs of a producer apart by their times, so these rise even if the clock is set back.
+            stamp = max(self._me.clock.stamp(), self.outbox.stamp + 1)
+            as_draft = not self._log.may_seal(self.route, stamp)
+            if as_draft and self.route.shreddable and self._log.policy_sync.hears_voters:
+                # Its keys are on their way, and shredding would not erase the key of a draft.
                 return False
-            taken = self._queue.seal(left, stamp)
+            taken = self._queue.seal(left, stamp, as_draft=as_draft)
             if not taken:
                 break
             left -= taken
@@ -254,7 +262,7 @@ class DurableShare(Bridge):
         if self.outbox.written < self.outbox.last and (level == "queued" or not self._sender.error):
             return "they wait for the disk"
         if self.outbox.sent < self.outbox.last:
-            return self._sender.error or "the broker has not acknowledged them"
+            return self._sender.obstacle or "the broker has not acknowledged them"
         return "no link to another site has them" if level == "replicated" else "no named reader has them"
 
     def _error(self, sending: bool) -> MeshfoldError | None:

@@ -123,7 +123,7 @@ class StoredPayloads:
     async def fetch(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
         """Return a chunk as its producer stored it, or None if the store does not have it.
 
-        :raises GrantDenied: if this node may not open it, or needs REPLAY_READ for its key
+        :raises GrantDenied: if this node may not open it, or got its right after the payload was stored
         :raises PayloadGone: if its key was shredded
         :raises MeshfoldError: as `VoterClient.ask` and `JetStream.request`
         """
@@ -163,7 +163,9 @@ class StoredPayloads:
         return Identity.parse(identity), delivery.message
 
     async def _open(self, route: Route[Any], frame: bytes, writer: Identity) -> Opened:
-        if (opened := await self._log.open(route, chunk_address(route.addr), frame, writer)) is None:
+        if (
+            opened := await self._log.opener.open_bound(route, chunk_address(route.addr), frame, writer)
+        ) is None:
             raise PayloadGone(
                 f"the key of a payload of {route.text} was shredded", event="", route=route.text
             )

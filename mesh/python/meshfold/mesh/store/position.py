@@ -131,6 +131,8 @@ class Position(msgspec.Struct, array_like=True):
     missed: int = 0
     #: (route tag, entry, events) of what is counted in `passed`, and has to be read again
     again: list[tuple[bytes, int, int]] = []
+    #: by address: the key epochs of the first frame that was opened
+    first_keys: dict[str, bytes] = {}
 
     def has(self, source: bytes, first: int, last: int) -> bool:
         """Return whether the reader has all these numbers of a source."""

@@ -1,6 +1,6 @@
 """`Proofs`: decides whether the writer of a stored entry was entitled to store it.
 
-It was if it owns the route now, or if a voter's attestation names the entry. A voter finds the attestation and checks its signature,
+It was if it owns the route now and is no refused copy, or if a voter's attestation names the entry. A voter finds the attestation and checks its signature,
 because the voters know who was a voter when.
 """
 
@@ -29,6 +29,7 @@ from meshfold.mesh.protocol.store import (
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.entry_reader import StreamMessage
 from meshfold.security import Grant, GrantBook, Identity
+from meshfold.security.starts import StartBook
 from meshfold.security.stored import Attestation
 
 __all__ = ("Proofs", "learn_writer")
@@ -54,11 +55,17 @@ class Proofs:
     """The writers that this node knows, and the last attestation that it needed of each."""
 
     def __init__(
-        self, clock: HybridClock, directory: Directory, book: GrantBook, voters: VoterClient
+        self,
+        clock: HybridClock,
+        directory: Directory,
+        book: GrantBook,
+        starts: StartBook,
+        voters: VoterClient,
     ) -> None:
         self._clock = clock
         self._directory = directory
         self._book = book
+        self._starts = starts
         self._voters = voters
         self._writers: OrderedDict[bytes, Identity] = OrderedDict()
         self._attestations: OrderedDict[tuple[str, bytes], Attestation] = OrderedDict()
@@ -95,13 +102,18 @@ class Proofs:
         """
         return await self._attestation(address, writer, entry, unless_owner=False)
 
-    async def writer(self, address: Address, tag: bytes, entry: StreamMessage) -> Identity:
+    async def writer(
+        self, address: Address, tag: bytes, incarnation: bytes, entry: StreamMessage
+    ) -> Identity:
         """Return the identity of the node that an entry names as its writer. Waits for the voters if it needs them.
 
-        :raises FrameRejected: with reason `role` if that node was not entitled to store it
+        :raises FrameRejected: with reason `role` if that node was not entitled to store it, and `incarnation` if that copy of it was not
         :raises GrantDenied: if this node may not read the route
         """
-        if not self.owns(address, tag):
+        if self._starts.is_refused(tag, incarnation):
+            if await self.attestation(address, tag, entry) is None:
+                raise FrameRejected("incarnation", "an operator had refused that copy of the node")
+        elif not self.owns(address, tag):
             attestation = await self._attestation(address, tag, entry, unless_owner=True)
             if attestation is None and not self.owns(address, tag):
                 raise FrameRejected(

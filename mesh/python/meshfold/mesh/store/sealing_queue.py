@@ -60,16 +60,17 @@ class SealingQueue:
         seq = self._published(self._route)
         return seq if seq > self._before_seq else 0
 
-    def seal(self, events_max: int, stamp: int) -> int:
-        """Seal the next batch, and stage it. Return the number of events that were taken."""
+    def seal(self, events_max: int, stamp: int, *, as_draft: bool) -> int:
+        """Seal the next batch as `DurableLog.seal` does, and stage it. Return the number of events that were taken."""
         batch = self.tap.drain(min(events_max, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)
         if batch is None:
             return 0
         self.sealed_seq = batch.last_seq
         writer = self._writer
         try:
-            frames = self._log.seal(self._route, batch, stamp, self._envelope)
+            frames = self._log.seal(self._route, batch, stamp, self._envelope, as_draft=as_draft)
             writer.staged.append(writer.outbox.add(frames, batch.count, stamp >> 16))
+            writer.outbox.stamp = stamp
         except TooLarge:
             self.too_large += batch.count
         return batch.count

@@ -1,6 +1,7 @@
 """`OutboxSender`: brings the rows of an outbox to the broker, and keeps them there.
 
-One entry is under way at a time, so a lost one is never overtaken. Rows that wait meanwhile share the next entry.
+One entry is under way at a time, so a lost one is never overtaken. Rows that wait meanwhile share the next entry. Nothing is sent
+outside the grace period, under a key that this node knows to be replaced, or while it knows that it has a clone.
 """
 
 from __future__ import annotations
@@ -11,9 +12,16 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from meshfold.core import Route
-from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError, StoreDamaged, StoreUnavailable
+from meshfold.core.errors import (
+    FrameRejected,
+    GrantDenied,
+    MeshfoldError,
+    StoreDamaged,
+    StoreUnavailable,
+)
 from meshfold.mesh.protocol.store import Declared
 from meshfold.mesh.rpc.voter_client import TRANSIENT
+from meshfold.mesh.store.current_keys import key_is_late
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX, events_in, fill_entries, pack, unpack
 from meshfold.mesh.store.entry_reader import RETRY_S
 from meshfold.mesh.store.log import DurableLog
@@ -70,6 +78,10 @@ class OutboxSender:
         self.error: MeshfoldError | None = None
         self.started = False
         self.entries = 0
+        #: the last row that the broker has ever acknowledged, as far as that is known
+        self._stored = 0
+        #: the key epochs that the voters have named in this run
+        self._key_epochs: tuple[int, ...] = ()
         #: events that were stored again because the broker had lost them
         self.refilled = 0
 
@@ -77,6 +89,13 @@ class OutboxSender:
         """Declare the route again before the next entry."""
         self._verified = None
         self._outbox.notify()
+
+    @property
+    def obstacle(self) -> MeshfoldError | str | None:
+        """Why rows are not sent, if that is known."""
+        if self._outbox.sent < self._outbox.last and not self._log.policy_sync.is_online:
+            return "its events wait on the disk until the broker and a voter answer"
+        return self.error
 
     def _must_verify(self) -> bool:
         return self._verified != self._log.jetstream.outages
@@ -86,6 +105,8 @@ class OutboxSender:
         outbox = self._outbox
         while True:
             await outbox.until(lambda: self._must_verify() or outbox.sent < outbox.sendable)
+            await self._log.policy_sync.wait_until_online()
+            self._stored = max(self._stored, outbox.sent)
             try:
                 await (self._verify() if self._must_verify() else self._send())
                 self.error = None
@@ -126,6 +147,8 @@ class OutboxSender:
             ):
                 raise
             declared = None
+        if declared is not None:
+            self._key_epochs = declared.key_epochs
         if declared and outbox.declared and declared.generation != outbox.declared.generation:
             self._damaged = self._unconfirmed = True
             await self._refill(declared)
@@ -140,6 +163,8 @@ class OutboxSender:
     async def _send(self) -> None:
         outbox = self._outbox
         assert outbox.declared is not None
+        self._log.require_only_copy()
+        self._require_current_key()
         sent = outbox.sent
         last = outbox.sendable
         rows = await outbox.read(sent, last)
@@ -153,6 +178,8 @@ class OutboxSender:
         )
 
     async def _store(self, rows: list[Row], declared: Declared) -> list[tuple[int, bytes]]:
+        if outdated := self._log.current_keys.outdated(self._route, rows, self._stored):
+            rows = await self._reseal(rows, outdated)
         entries = _entries(rows)
         if len(entries) > 1:
             # Else each attempt at the quota would fill the room that has become free with the first part.
@@ -161,9 +188,26 @@ class OutboxSender:
         self.entries += len(stored)
         return stored
 
+    def _require_current_key(self) -> None:
+        """:raises TransportTimeout: if the key of the route is not here, or the voters know a newer one"""
+        log = self._log
+        route = self._route
+        if log.stamp(route) is None or log.current_keys.epochs(route) < self._key_epochs:
+            log.require_ownership(route)
+            log.policy_sync.request_keys()
+            raise key_is_late(route)
+
+    async def _reseal(self, rows: list[Row], outdated: list[Row]) -> list[Row]:
+        resealed = await self._log.current_keys.reseal(self._route, outdated)
+        await self._outbox.replace(resealed)
+        by_number = {row.number: row for row in resealed}
+        return [by_number.get(row.number, row) for row in rows]
+
     async def _refill(self, declared: Declared) -> None:
         """Store the confirmed rows that the stream does not have. They then need an attestation again."""
         outbox = self._outbox
+        self._log.require_only_copy()
+        self._require_current_key()
         after = 0
         await outbox.until(lambda: outbox.written >= outbox.confirmed)
         missing = await self._missing()

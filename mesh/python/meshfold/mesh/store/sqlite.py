@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from meshfold.core.errors import StoreDamaged, StoreUnavailable
+from meshfold.core.formats import Format
 
 __all__ = ("connect", "typed_errors", "unavailable")
 
@@ -24,11 +25,13 @@ PRAGMA journal_size_limit = 33554432;
 """
 
 
-def connect(path: Path, *, first: str = "", autocommit: bool = False) -> sqlite3.Connection:
+def connect(path: Path, form: Format, *, first: str = "", autocommit: bool = False) -> sqlite3.Connection:
     """Open a database, or create one that only this user may read. Call it within `typed_errors`.
 
+    :param form: its format, whose version is the `user_version` of the file
     :param first: settings that have no effect once the file is used
     :param autocommit: whether only `BEGIN` begins a transaction, instead of any change
+    :raises NewerFormat: if a newer version has written it
     """
     # Opening and closing an existing file would release the locks that SQLite holds on it in this process.
     # If it cannot be created, SQLite reports that.
@@ -36,7 +39,12 @@ def connect(path: Path, *, first: str = "", autocommit: bool = False) -> sqlite3
         path.touch(mode=0o600, exist_ok=False)
     db = sqlite3.connect(path, isolation_level=None if autocommit else "DEFERRED")
     try:
-        db.executescript(first + _DURABLE)
+        db.executescript(first)
+        ((version,),) = db.execute("PRAGMA user_version").fetchall()
+        form.check(version, path)
+        db.executescript(_DURABLE)
+        if version == 0:
+            db.executescript(f"PRAGMA user_version = {form.version}")
     except BaseException:
         db.close()
         raise

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
+from meshfold.core.logs import get_logger
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.downstream import poll_until
@@ -30,7 +30,7 @@ __all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
 CONFIRM_S: Final = 1.0
 IDLE_S: Final = 3.0
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class RouteWriter:
@@ -135,7 +135,7 @@ class RouteWriter:
                 "confirming", self.sender.confirm, problem=f"confirmation of {self.route.text}"
             )
             await self._scope.attempt("outbox", self._tidy, problem=f"outbox of {self.route.text}")
-            if why := self.sender.error or (outbox.is_full and "its outbox is full"):
+            if why := self.sender.obstacle or (outbox.is_full and "its outbox is full"):
                 self._scope.report("sending", f"{self.route.text} is not stored: {why}")
             else:
                 self._scope.clear("sending")

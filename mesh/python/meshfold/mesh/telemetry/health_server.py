@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
-import logging
 import socket
 import sys
 import threading
@@ -21,11 +20,12 @@ from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
 from meshfold.core.errors import ConfigError
+from meshfold.core.logs import get_logger
 from meshfold.mesh.base.forks import register_after_fork
 
 __all__ = ("HealthServer", "Page", "PageRequest")
 
-log = logging.getLogger("meshfold.telemetry")
+log = get_logger("meshfold.telemetry")
 
 CONNECTIONS_MAX: Final = 32
 #: Timeout for reading a request.

@@ -7,7 +7,6 @@ without counting them. The exporter is the standard one. It reads the `OTEL_EXPO
 from __future__ import annotations
 
 import importlib
-import logging
 import socket
 from collections.abc import Sequence
 from functools import lru_cache
@@ -15,12 +14,13 @@ from typing import Any, Protocol
 
 from meshfold.core import SpanRecord
 from meshfold.core.errors import ConfigError
+from meshfold.core.logs import get_logger
 from meshfold.mesh.telemetry.settings import GRPC, TelemetrySettings
 from meshfold.mesh.telemetry.spans import SpanAttributes, Value, describe
 
 __all__ = ("OtlpExporter", "SpanFactory", "otlp_exporter", "require_exporter")
 
-log = logging.getLogger("meshfold.telemetry")
+log = get_logger("meshfold.telemetry")
 
 INSTALL = "pip install 'meshfold[otel]'"
 

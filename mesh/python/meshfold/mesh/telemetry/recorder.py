@@ -6,7 +6,6 @@ work for each event. Lost spans are counted wherever they are lost: in the ring 
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 from collections.abc import Callable, Generator
@@ -14,6 +13,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from meshfold.core import Graph, SpanRecord, SystemClock, Tracing
+from meshfold.core.logs import get_logger
 from meshfold.mesh.telemetry.broker_hops import BrokerHops
 from meshfold.mesh.telemetry.otlp import OtlpExporter, SpanFactory, otlp_exporter
 from meshfold.mesh.telemetry.settings import TelemetrySettings
@@ -22,7 +22,7 @@ from meshfold.mesh.telemetry.spans import SpanAttributes
 
 __all__ = ("Recorder",)
 
-log = logging.getLogger("meshfold.telemetry")
+log = get_logger("meshfold.telemetry")
 
 #: Maximum number of refusals recorded as spans in a second. More are only counted.
 DENIALS_PER_S: Final = 20

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import ipaddress
 import os
+import ssl
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
@@ -25,6 +26,7 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.base.forks import register_after_fork
 from meshfold.mesh.transport.reader import MessageReader
+from meshfold.mesh.transport.tls_files import TlsFiles
 
 __all__ = ("HardenedClient", "NoTlsOffered")
 
@@ -103,7 +105,8 @@ class _Socket(TcpTransport):
 class HardenedClient(Client):
     """A client whose read loop survives every message, and that never falls back to plaintext."""
 
-    tls_wanted = False
+    #: None for a connection without TLS
+    tls_files: TlsFiles | None = None
 
     def __init__(self, malformed: Callable[[str], None], failed: OnFailure) -> None:
         super().__init__()
@@ -117,6 +120,12 @@ class HardenedClient(Client):
         self._collecting = False
         #: whether the socket did not accept all of the last write
         self._behind = False
+        self._has_hung_up = False
+
+    @property
+    def ssl_context(self) -> ssl.SSLContext:
+        """The context for the next handshake. nats-py would reconnect with the certificate of its first connect."""
+        return super().ssl_context if self.tls_files is None else self.tls_files.context()
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         if initial_connection:
@@ -236,6 +245,9 @@ class HardenedClient(Client):
         self._write(b"PING\r\n")
 
     async def _connect_to_server(self, s: Any) -> None:
+        if self._has_hung_up:
+            # `wait_for` loses a cancellation that comes together with its result, and nats-py would then reconnect for ever.
+            raise asyncio.CancelledError
         s.last_attempt = time.monotonic()
         self._abort()
         self._transport_encrypted = False
@@ -268,7 +280,7 @@ class HardenedClient(Client):
 
     def _connect_command(self) -> bytes:
         # nats-py falls back to plaintext, with credentials, if the server does not offer TLS.
-        if self.tls_wanted and not self._server_info.get("tls_required"):
+        if self.tls_files is not None and not self._server_info.get("tls_required"):
             raise NoTlsOffered("the server offers no TLS")
         return super()._connect_command()
 
@@ -282,6 +294,7 @@ class HardenedClient(Client):
 
     async def hang_up(self) -> None:
         """Close at once, including the socket of a failed first connect, which `close` leaves open."""
+        self._has_hung_up = True
         # `close` would wait until the server has accepted the pending bytes, and it may be silent.
         self._pending = []
         self._pending_data_size = 0

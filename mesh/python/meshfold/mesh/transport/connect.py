@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 from typing import Final
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import Backoff
 from meshfold.core.errors import TransportClosed
+from meshfold.core.logs import get_logger
 from meshfold.mesh.transport.nats import NatsTransport
 
 __all__ = ("connect_within",)
 
 BACKOFF: Final = Backoff(0.2, 2.0)
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 async def connect_within(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import re
 import ssl
@@ -16,6 +15,7 @@ from nats import errors
 
 from meshfold.core.concurrency.scope import OnFailure
 from meshfold.core.errors import ConfigError, MeshfoldError, TransportClosed, TransportTimeout
+from meshfold.core.logs import get_logger
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.transport.client import HardenedClient, NoTlsOffered
 from meshfold.mesh.transport.login import Login, jwt_expiry_s
@@ -37,7 +37,7 @@ PROBES = 4
 NO_RESPONDERS = "503"
 _SUBSCRIPTION = re.compile(r'subscription to "([^"]+)"')
 
-_log = logging.getLogger("meshfold.mesh.transport")
+_log = get_logger("meshfold.mesh.transport")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ class NatsConnection:
 
     :param emit: called with (kind, detail) of an event
     :param lost: called when the connection was closed for good
-    :param ending: called when the server announces that it will shut down (lame duck mode)
+    :param ending: called when the server announces that it will shut down (lame duck mode), or refuses the login at a reconnect
     :param failed: called when a task of the client has ended with an error
     """
 
@@ -92,7 +92,7 @@ class NatsConnection:
         self._errors: list[Exception] = []
         self._up = False
         self.client = HardenedClient(lambda detail: emit("malformed", detail), failed)
-        self.client.tls_wanted = login.tls is not None
+        self.client.tls_files = login.tls
         self.expires_s: int | None = None
         #: whether the login can only ask for a new one
         self.narrow = False
@@ -131,7 +131,7 @@ class NatsConnection:
             if isinstance(error, (TimeoutError, OSError, errors.Error)):
                 raise self._refused(error) from None
             raise
-        # From now on the client reconnects by itself, until its login expires.
+        # From now on the client reconnects by itself, until its login is refused.
         self.client.options["max_reconnect_attempts"] = -1
         self.client.options["dont_randomize"] = False
         version = self.client.server_version()
@@ -203,6 +203,9 @@ class NatsConnection:
         if "permissions violation" in text.lower():
             self._note_denial(text)
             self._emit("permission", text)
+        elif self._up and "authorization" in text.lower():
+            # The client would present the same login for ever.
+            self._ending(self)
         else:
             _log.debug("transport: %s", text)
 

@@ -6,8 +6,6 @@ import base64
 import binascii
 import json
 import re
-import ssl
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -18,8 +16,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.base.files import read_named_text
 from meshfold.mesh.transport.broker.jwt import key_text
+from meshfold.mesh.transport.tls_files import TlsFiles
 
-__all__ = ("Login", "check_login", "jwt_expiry_s", "login_faults", "read_seed", "tls_context")
+__all__ = ("Login", "check_login", "jwt_expiry_s", "jwt_issued_s", "login_faults", "read_seed")
 
 _CREDS = re.compile(
     r"-{3,}BEGIN NATS USER JWT-{3,}\s*(?P<jwt>[\w.-]+)\s*-{3,}END NATS USER JWT-{3,}"
@@ -48,7 +47,7 @@ class Login:
     user: str | None = None
     password: str | None = field(default=None, repr=False)
     token: str | None = field(default=None, repr=False)
-    tls: ssl.SSLContext | None = field(default=None, repr=False)
+    tls: TlsFiles | None = field(default=None, repr=False)
 
     @classmethod
     def creds(cls, path: str | Path) -> Self:
@@ -70,7 +69,7 @@ class Login:
         public = key.public_key().public_bytes_raw()
         return cls(sign=key.sign, nkey=key_text("user", public))
 
-    def over(self, tls: ssl.SSLContext | None) -> Login:
+    def over(self, tls: TlsFiles | None) -> Login:
         """The same login over TLS."""
         return replace(self, tls=tls)
 
@@ -87,7 +86,9 @@ class Login:
         if self.jwt is not None:
             jwt = self.jwt
             options["user_jwt_cb"] = lambda: jwt().encode()
-        for name in ("user", "password", "token", "tls"):
+        if self.tls is not None:
+            options["tls"] = self.tls.context()
+        for name in ("user", "password", "token"):
             value = getattr(self, name)
             if value is not None:
                 options[name] = value
@@ -122,27 +123,6 @@ def read_seed(text: str, item: str) -> Ed25519PrivateKey:
     return Ed25519PrivateKey.from_private_bytes(raw[2:34])
 
 
-def tls_context(
-    ca: str | Path | None = None, cert: str | Path | None = None, key: str | Path | None = None
-) -> ssl.SSLContext:
-    """Return a TLS context. It always checks the certificate and name of the server.
-
-    :param ca: file with the authorities to trust, instead of the system's
-    :param cert: file with this client's certificate, whose key is in `key`
-    :raises ConfigError: if a file cannot be used
-    """
-    for item in (ca, cert, key):
-        if item is not None and not Path(item).is_file():
-            raise ConfigError(f"no file {item}", item=str(item))
-    try:
-        context = ssl.create_default_context(cafile=str(ca) if ca else None)
-        if cert is not None:
-            context.load_cert_chain(str(cert), str(key) if key else None)
-    except (ssl.SSLError, OSError) as error:
-        raise ConfigError(f"TLS files cannot be used: {error}", item=str(cert or ca)) from error
-    return context
-
-
 def _claims(jwt: str) -> dict[str, Any]:
     """Return the claims of a JWT; empty if it is malformed."""
     try:
@@ -159,6 +139,12 @@ def jwt_expiry_s(jwt: str) -> int | None:
     return expiry if isinstance(expiry, int) and expiry > 0 else None
 
 
+def jwt_issued_s(jwt: str) -> int:
+    """Return when a JWT was issued, in seconds since 1970; 0 if it is malformed."""
+    issued = _claims(jwt).get("iat")
+    return issued if isinstance(issued, int) else 0
+
+
 def login_faults(jwt: str) -> list[str]:
     """Return what is unsafe about a user JWT: it works without its key, or never expires."""
     nats = _claims(jwt).get("nats")
@@ -170,9 +156,10 @@ def login_faults(jwt: str) -> list[str]:
     return faults if jwt_expiry_s(jwt) is not None else [*faults, "has no end"]
 
 
-def check_login(jwt: str, grace_s: int = 0) -> None:
+def check_login(jwt: str, now_s: float | None, grace_s: int = 0) -> None:
     """Return if a login that a voter sent is safe. It may last `grace_s` seconds longer than usual.
 
+    :param now_s: the time in seconds since 1970; None if it is not known
     :raises FrameRejected: with reason `format` if it is a bearer token, `time` if it never expires or too late
     """
     faults = login_faults(jwt)
@@ -181,5 +168,5 @@ def check_login(jwt: str, grace_s: int = 0) -> None:
         raise FrameRejected("time", "a login without an end")
     if faults:
         raise FrameRejected("format", "a bearer's login")
-    if expiry_s > time.time() + LOGIN_S_MAX + grace_s:
+    if now_s is not None and expiry_s > now_s + LOGIN_S_MAX + grace_s:
         raise FrameRejected("time", "a login that ends too late")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -22,12 +21,14 @@ from meshfold.core.errors import (
     TransportClosed,
     TransportTimeout,
 )
+from meshfold.core.logs import get_logger
 from meshfold.core.ports import Message, MessageHandler, Subscribed, TransportEvent
 from meshfold.mesh.transport.client import UNSENT_BYTES, UNSENT_BYTES_MAX
 from meshfold.mesh.transport.connection import DRAIN_S, Interest, NatsConnection
 from meshfold.mesh.transport.login import Login, login_faults
 from meshfold.mesh.transport.server_order import is_local
 from meshfold.mesh.transport.subscription import NatsSubscription
+from meshfold.mesh.transport.tls_files import TlsFiles
 from meshfold.mesh.transport.validation import check_headers, check_subject
 
 __all__ = ("NatsTransport", "check_url", "check_urls")
@@ -49,7 +50,7 @@ RETURN_S = 5.0
 PROBE_S = 1.0
 SCHEMES = ("nats", "tls")
 
-_log = logging.getLogger("meshfold.mesh.transport")
+_log = get_logger("meshfold.mesh.transport")
 
 
 def check_url(url: str) -> str:
@@ -95,9 +96,7 @@ class NatsTransport:
         self._urls = check_urls(url)
         self._login = login or Login()
         if self._login.tls is None and any(part.startswith("tls:") for part in self._urls):
-            from meshfold.mesh.transport.login import tls_context
-
-            self._login = self._login.over(tls_context())
+            self._login = self._login.over(TlsFiles())
         self._name = name
         self._inbox_prefix = inbox_prefix
         self._counts: Counter[str] = Counter()
@@ -138,6 +137,11 @@ class NatsTransport:
     def login_faults(self) -> list[str]:
         """What is unsafe about the login. See `meshfold.mesh.transport.login.login_faults`."""
         return login_faults(self._login.jwt()) if self._login.jwt is not None else []
+
+    @property
+    def login_expires_s(self) -> int | None:
+        """When the login in use expires, in seconds since 1970; None if it does not."""
+        return self._connection.expires_s if self._connection is not None else None
 
     @property
     def narrow(self) -> bool:
@@ -268,7 +272,7 @@ class NatsTransport:
             self._wanted.set()
 
     def _on_ending(self, connection: NatsConnection) -> None:
-        """The server will shut down, and accepts no new connection. So the next one is made to another server."""
+        """The server will shut down, or has refused the login at a reconnect. Another server or login is needed."""
         if connection is self._connection:
             self._wanted.set()
 
@@ -321,7 +325,7 @@ class NatsTransport:
             await probe.abandon()
 
     def _renewal_in_s(self) -> float | None:
-        expires_s = self._connection.expires_s if self._connection is not None else None
+        expires_s = self.login_expires_s
         return None if expires_s is None else max(RENEW_S_MIN, (expires_s - time.time()) * RENEW_AT)
 
     async def renew(self) -> None:
@@ -381,6 +385,9 @@ class NatsTransport:
                 with contextlib.suppress(TransportTimeout):
                     await fresh.barrier(DRAIN_S)
             self._connection = fresh
+            if fresh.connected:
+                # What the old connection has asked for meanwhile is done.
+                self._wanted.clear()
             for subscription, inner in zip(moving, inners, strict=True):
                 self._moved(subscription, inner)
         finally:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from meshfold.core.logs import get_logger
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.transport.connection import Interest
 
@@ -15,7 +15,7 @@ __all__ = ("NatsSubscription",)
 #: Messages that are held while a subscription moves.
 PENDING_MESSAGES_MAX = 65_536
 
-_log = logging.getLogger("meshfold.mesh.transport")
+_log = get_logger("meshfold.mesh.transport")
 
 
 class NatsSubscription:

@@ -33,6 +33,7 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.grant_handlers import GrantHandlers
 from meshfold.mesh.voter.invite_log import InviteLog
+from meshfold.mesh.voter.renewal_terms import FOR_EVER
 from meshfold.security import Grant, Identity
 
 __all__ = ("Admissions",)
@@ -107,12 +108,21 @@ class Admissions:
             used = msgspec.structs.replace(invite, admissions=[*invite.admissions, admission])
             await asyncio.to_thread(self._files.save, used)
 
-    async def register(self, identity: Identity, grants: list[Grant]) -> None:
-        """Record an admitted node and its grants, unless that was done."""
+    async def register(self, identity: Identity, grants: list[Grant]) -> list[Grant]:
+        """Record an admitted node and its grants, unless that was done. Return the grants that the rules add."""
         members = self._control.members
         if members.by_name(identity.name) is None and not self._trust.is_retired(identity):
-            await self._grants.note_renewable(grants)
+            await self._grants.note_renewable(dict.fromkeys(grants, FOR_EVER))
             await members.note(self._trust.directory.admit(identity.raw))
+        if members.by_tag(identity.tag) is None or members.is_retired(identity.node_pub):
+            return []
+        grace_ms = self._control.policy_store.record.grace_ms
+        await self._grants.note_renewable(self._control.renewal.missing_by_rules(identity, grace_ms))
+        return [
+            grant
+            for grant in self._control.policy_store.grants_with_keys(identity.tag)
+            if grant not in grants
+        ]
 
     def check_name(self, name: str, node_pub: bytes) -> None:
         """Raise `ConfigError` if another member has the name."""

@@ -28,16 +28,19 @@ from meshfold.mesh.protocol.voters import RAFT_CHANNEL
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.voter.credential_renewal import CredentialRenewal
+from meshfold.mesh.voter.dormancy import Dormancy
 from meshfold.mesh.voter.election_handlers import ElectionHandlers, election_row
+from meshfold.mesh.voter.held_rights import HeldRights
 from meshfold.mesh.voter.log_handlers import LogHandlers
 from meshfold.mesh.voter.member_registry import MemberRegistry
 from meshfold.mesh.voter.policy_signing import PolicySigning
 from meshfold.mesh.voter.policy_store import PolicyStore
 from meshfold.mesh.voter.raft_transport import RaftTransport, raft_id
 from meshfold.mesh.voter.roster_handlers import RosterHandlers
+from meshfold.mesh.voter.rules_log import RulesLog
 from meshfold.mesh.voter.shared_keys import SharedKeys
 from meshfold.mesh.voter.voter_log import group_folder, open_group
-from meshfold.security import Identity, KeyStore, KeyTree
+from meshfold.security import Grant, Identity, KeyStore, KeyTree
 
 __all__ = ("Control", "LeaderHandlers")
 
@@ -63,13 +66,16 @@ class Control:
         self._trust = trust
         self.log = log
         self.policy_store = policy_store
-        self.members = MemberRegistry(me.clock, trust.known_voters, log, lambda: policy_store.record.revoked)
+        self.members = MemberRegistry(trust.known_voters, log, lambda: policy_store.record.revoked)
         self.log_handlers = LogHandlers(trust, responder, log)
         elections = Elections(log, me.clock.physical, may_answer=log.may_answer)
         self._elections = ElectionHandlers(me.context, me.keys, trust, responder, elections)
         RosterHandlers(me.clock, trust.book, responder, elections)
         self.authority = authority
-        self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority)
+        self.rules = RulesLog(log, is_open=authority.is_open)
+        self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority, self.rules)
+        self.dormancy = Dormancy(me.clock, trust, log, self.rules)
+        self.held_rights = HeldRights(me.clock, log, lambda: policy_store.record.revoked, self._is_renewed)
         self.signing = signing
         responder.serve(GROUP_LEADER, self.group_leader)
         responder.serve(GROUP_STEP_DOWN, self.group_step_down)
@@ -119,9 +125,16 @@ class Control:
         group.start()
         if len(trust.known_voters.replicas) == 1 and group.has_members([raft_id(me.identity.tag)]):
             await policy_store.restore_lost_record()
+            if trust.known_voters.owes_confirmation(me.keys.node_pub, me.clock.now_ms()):
+                trust.known_voters.confirm(me.keys, me.clock.now_ms())
             # Nobody has to be waited for, so the policy is in force before the first query.
             await policy_store.lead()
         return control
+
+    def _is_renewed(self, grant: Grant) -> bool:
+        holder = self.members.by_tag(grant.tag)
+        terms = None if holder is None else self.renewal.terms_of(grant, holder)
+        return terms is not None and terms.lasts_beyond(self._me.clock.now_ms())
 
     def allow_replicas(self) -> None:
         """Accept Raft messages of the voters and learners that are known now. This voter's log may not name them yet."""
@@ -213,11 +226,11 @@ class Control:
 
 
 class LeaderHandlers:
-    """Registers handlers that only the leader runs. Other voters answer with `NotLeader`."""
+    """Registers handlers that only the leader runs. Other voters answer with `NotLeader`. A dormant member is refused."""
 
-    def __init__(self, responder: Responder, policy_store: PolicyStore) -> None:
+    def __init__(self, responder: Responder, control: Control) -> None:
         self._responder = responder
-        self._policy_store = policy_store
+        self._control = control
 
     def serve(
         self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
@@ -225,7 +238,8 @@ class LeaderHandlers:
         """Answer a call with `handler(sender, request)` from now on."""
 
         async def lead_and_answer(sender: Identity, request: RequestT) -> AnswerT:
-            await self._policy_store.lead()
+            await self._control.policy_store.lead()
+            self._control.dormancy.require_awake(sender)
             return await handler(sender, request)
 
         self._responder.serve(call, lead_and_answer)

@@ -1,13 +1,13 @@
-"""Renews what expires of a member: its login, its identity, and the grants that it got when it joined.
+"""Renews what expires of a member: its login, its identity, and its grants.
 
-The voter that leads signs with its own issuer, and only extends the time. Grants that an operator issued for a fixed time are not
-renewed, and revoked ones never are.
+The voter that leads signs with its own issuer, and only extends the time. A grant is renewed as far as its terms say, and a revoked
+one never is.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from functools import lru_cache
 from operator import attrgetter
 from pathlib import Path
@@ -22,17 +22,19 @@ from meshfold.mesh.member.enrolment import AuthorityFolder, capabilities_for
 from meshfold.mesh.member.enrolment.local_enrolment import (
     GRANT_MS,
     IDENTITY_MS,
+    OPERATOR,
     extension_ms,
     narrow_login,
     sign_login,
 )
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.subjects import Subjects
+from meshfold.mesh.voter.renewal_terms import FOR_EVER, RENEWABLE, RenewalTerms, logged_terms
+from meshfold.mesh.voter.rules_log import RulesLog
 from meshfold.security import Grant, Identity
 
 __all__ = (
     "GRANTS",
-    "RENEWABLE",
     "RENEW_BEFORE_MS",
     "CredentialRenewal",
     "Renewed",
@@ -44,8 +46,6 @@ __all__ = (
 
 #: Prefix of the log keys of all grants, before the hash of the grant.
 GRANTS: Final = "grant/"
-#: Prefix of the log keys that mark renewable grants, before the hash of the grant.
-RENEWABLE: Final = "standing/"
 #: A renewable grant is renewed when its holder asks for keys within this time before its end, or later.
 RENEW_BEFORE_MS: Final = GRANT_MS // 3
 
@@ -56,9 +56,9 @@ class Renewed:
 
     login: str = ""
     identity: bytes = b""
-    #: a login that can only ask for a new one, for the renewed identity
+    #: a login that can only ask for a new one
     narrow: str = ""
-    grants: tuple[Grant, ...] = ()
+    grants: Mapping[Grant, RenewalTerms] = field(default_factory=dict[Grant, RenewalTerms])
 
 
 @lru_cache(maxsize=1024)
@@ -83,12 +83,13 @@ def is_revoked(grant: Grant, revoked: frozenset[bytes]) -> bool:
     return any(link.hash in revoked or link.subject_pub in revoked for link in grant.links)
 
 
-def is_default(grant: Grant, member: Identity) -> bool:
+def is_default(grant: Grant, member: Identity, *, is_open: bool) -> bool:
     """Whether an issuer gave this grant to the member for its name. It is renewable without a mark, as long as it is valid."""
     return (
         grant.tag == member.tag
         and len(grant.links) == 2
-        and grant.capabilities == capabilities_for(member.name)
+        and grant.capabilities
+        == capabilities_for(member.name, is_open=is_open, operator=member.name == OPERATOR)
     )
 
 
@@ -103,7 +104,11 @@ class CredentialRenewal:
         subjects: Subjects,
         log: RaftLog,
         authority: AuthorityFolder,
+        rules: RulesLog,
     ) -> None:
+        self._rules = rules
+        #: grants that are signed, and not yet in the log
+        self.being_written: dict[Grant, RenewalTerms] = {}
         self._context = context
         self._clock = clock
         self._trust = trust
@@ -112,7 +117,7 @@ class CredentialRenewal:
         self._authority = authority
 
     def renewable(self, node_pub: bytes) -> list[Grant]:
-        """The renewable grants of a node that are not revoked, as far as this voter has applied the log.
+        """The grants of a node that have terms and are not revoked, as far as this voter has applied the log.
 
         Expired ones are included: a node that was away for longer than its grants were valid gets them again.
         """
@@ -127,14 +132,34 @@ class CredentialRenewal:
                     matching.append(grant)
         return matching
 
+    def terms_of(self, grant: Grant, member: Identity) -> RenewalTerms | None:
+        """The terms on which a grant of a member is renewed. None if it ends with its own time."""
+        terms = logged_terms(self._log, grant)
+        if terms is None and (
+            is_default(grant, member, is_open=self._rules.is_open)
+            or grant.hash.hex() in _local_grant(self._context.state_dir / "nodes", member)
+        ):
+            return FOR_EVER
+        return terms
+
     def is_renewable(self, grant: Grant, member: Identity) -> bool:
         """Whether a member that asks for keys shortly before the end of this grant gets a new one."""
-        name = grant.hash.hex()
-        return (
-            RENEWABLE + name in self._log.state.values
-            or is_default(grant, member)
-            or name in _local_grant(self._context.state_dir / "nodes", member)
-        )
+        terms = self.terms_of(grant, member)
+        return terms is not None and terms.lasts_beyond(grant.not_after_ms)
+
+    def generations(self, grant: Grant, holder: Identity | None) -> list[Grant]:
+        """A grant with those that it replaced and that replaced it, as far as the log has them."""
+
+        def terms_of(other: Grant) -> RenewalTerms | None:
+            return logged_terms(self._log, other) if holder is None else self.terms_of(other, holder)
+
+        terms = terms_of(grant)
+        if terms is None:
+            return [grant]
+        logged = logged_grants(self._log, grant.subject_pub)
+        return [
+            other for other in logged if other.capabilities == grant.capabilities and terms_of(other) == terms
+        ]
 
     def renew(self, member: Identity, valid: list[Grant], grace_ms: int, *, login: bool) -> Renewed:
         """Renew what a member needs.
@@ -146,7 +171,6 @@ class CredentialRenewal:
         known = self._trust.known_voters
         now_ms = self._clock.now_ms()
         identity = b""
-        narrow = ""
         subjects = self._subjects
         voters = known.replica_records()
         if (member.due(now_ms) or not known.has_issuer(member.issuer_pub)) and not self._trust.is_retired(
@@ -154,14 +178,55 @@ class CredentialRenewal:
         ):
             member = _renew_identity(authority, member, now_ms)
             identity = member.raw
-            narrow = narrow_login(authority, member, subjects, ())
-        held = [*valid, *self.renewable(member.node_pub)]
-        renewable = [grant for grant in held if self.is_renewable(grant, member)]
-        grants = renew_grants(authority, member, held, renewable, now_ms, grace_ms)
+        grants = self._renew_grants(member, valid, now_ms, grace_ms) | self.missing_by_rules(member, grace_ms)
         jwt = (
-            sign_login(authority, member, valid + grants, subjects, voters, now_ms, grace_ms) if login else ""
+            sign_login(authority, member, [*valid, *grants], subjects, voters, now_ms, grace_ms)
+            if login
+            else ""
         )
-        return Renewed(jwt, identity, narrow, tuple(grants))
+        narrow = narrow_login(authority, member, subjects, voters) if login else ""
+        return Renewed(jwt, identity, narrow, grants)
+
+    def missing_by_rules(self, member: Identity, grace_ms: int) -> dict[Grant, RenewalTerms]:
+        """Sign the grants that the rules give a member, and of which it has no generation yet."""
+        now_ms = self._clock.now_ms()
+        wanted = self._rules.current.grants_of(member.name, now_ms)
+        if not wanted or self._trust.is_retired(member):
+            return {}
+        held = {
+            (grant.capabilities, logged_terms(self._log, grant)) for grant in self.renewable(member.node_pub)
+        }
+        held.update(
+            (grant.capabilities, terms)
+            for grant, terms in self.being_written.items()
+            if grant.tag == member.tag
+        )
+        fresh: dict[Grant, RenewalTerms] = {}
+        for capabilities, until_ms in wanted:
+            terms = RenewalTerms(by_rules=True, until_ms=until_ms)
+            if (capabilities, terms) not in held:
+                end_ms = terms.cut(now_ms + extension_ms(grace_ms) + GRANT_MS)
+                grant = self._authority.issuer.issue_grant(member.node_pub, capabilities, not_after_ms=end_ms)
+                if grant.not_after_ms > now_ms:
+                    fresh[grant] = terms
+        return fresh
+
+    def _renew_grants(
+        self, member: Identity, valid: list[Grant], now_ms: int, grace_ms: int
+    ) -> dict[Grant, RenewalTerms]:
+        held = [*valid, *self.renewable(member.node_pub)]
+        by_terms: dict[RenewalTerms, list[Grant]] = {}
+        for grant in held:
+            terms = self.terms_of(grant, member)
+            if terms is not None and (
+                not terms.by_rules or self._rules.gives(member.name, grant, terms, now_ms)
+            ):
+                by_terms.setdefault(terms, []).append(grant)
+        return {
+            grant: terms
+            for terms, renewable in by_terms.items()
+            for grant in renew_grants(self._authority, member, held, renewable, now_ms, grace_ms, terms)
+        }
 
 
 def _renew_identity(authority: AuthorityFolder, identity: Identity, now_ms: int) -> Identity:
@@ -185,6 +250,7 @@ def renew_grants(
     renewable: Iterable[Grant],
     now_ms: int,
     grace_ms: int = 0,
+    terms: RenewalTerms = FOR_EVER,
 ) -> list[Grant]:
     """Issue new grants for the renewable ones that have less than a third of their time left.
 
@@ -192,12 +258,11 @@ def renew_grants(
     would not end later.
 
     :param held: the node's grants that are not revoked, and if they are not renewable, not expired
-    :param renewable: those of them that are renewable
+    :param renewable: those of them that have these `terms`
     :param grace_ms: the grace period, which the grants have to outlast
     """
     after_grace_ms = now_ms + extension_ms(grace_ms)
-    # A grant cannot outlive the delegation of its issuer.
-    until_ms = min(after_grace_ms + GRANT_MS, authority.issuer.delegation.not_after_ms)
+    until_ms = terms.cut(after_grace_ms + GRANT_MS)
     by_end = attrgetter("not_after_ms")
     last_end_ms = {grant.capabilities: grant.not_after_ms for grant in sorted(held, key=by_end)}
     newest = {grant.capabilities: grant for grant in sorted(renewable, key=by_end)}
@@ -207,7 +272,11 @@ def renew_grants(
         if end_ms - after_grace_ms < RENEW_BEFORE_MS and until_ms > max(end_ms, now_ms):
             fresh.append(
                 authority.issuer.issue_grant(
-                    identity.node_pub, capabilities, not_after_ms=until_ms, policy_epoch=grant.policy_epoch
+                    identity.node_pub,
+                    capabilities,
+                    not_after_ms=until_ms,
+                    policy_epoch=grant.policy_epoch,
+                    depth_left=grant.leaf.depth_left,
                 )
             )
     return fresh

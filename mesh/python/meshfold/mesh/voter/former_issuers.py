@@ -16,11 +16,12 @@ from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.enrolment.local_enrolment import operator_of
 from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_revoked, logged_grant
+from meshfold.mesh.voter.credential_renewal import GRANTS, is_revoked, logged_grant
 from meshfold.mesh.voter.policy_store import NEXT_KEY
+from meshfold.mesh.voter.renewal_terms import RENEWABLE
 from meshfold.security import Grant, IssuerCertificate
 
-__all__ = ("FormerIssuers", "copies_of")
+__all__ = ("COPIES", "FormerIssuers", "copies_of")
 
 #: Prefix of the log keys that have the copy of a grant, before the hash of the original.
 COPIES: Final = "grant-copy/"
@@ -79,9 +80,9 @@ class FormerIssuers:
         now_ms = self._clock.now_ms()
         values = log.state.values
         name = grant.hash.hex()
-        renewable = RENEWABLE + name in values
+        terms = values.get(RENEWABLE + name)
         expired = grant.not_after_ms < now_ms
-        if is_revoked(grant, control.policy_store.record.revoked) or (expired and not renewable):
+        if is_revoked(grant, control.policy_store.record.revoked) or (expired and terms is None):
             return
         if COPIES + name not in values:
             made = control.authority.issuer.issue_grant(
@@ -95,8 +96,8 @@ class FormerIssuers:
             await log.compare_and_set(COPIES + name, made.raw, 0)
         copy = logged_grant(log.state.values[COPIES + name].value)
         if GRANTS + copy.hash.hex() not in values:
-            if renewable:
-                await log.put(RENEWABLE + copy.hash.hex(), b"")
+            if terms is not None:
+                await log.put(RENEWABLE + copy.hash.hex(), terms.value)
             await log.put(GRANTS + copy.hash.hex(), copy.raw)
 
     def _count_time(self, former: list[IssuerCertificate], logged: dict[str, float]) -> None:

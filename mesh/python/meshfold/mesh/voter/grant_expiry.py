@@ -31,7 +31,7 @@ from meshfold.security.identity import SKEW_MS
 
 __all__ = ("ENDED", "GrantExpiry")
 
-#: Prefix of the log keys that mark the grants which were ended, before the hash of the grant.
+#: Prefix of the log keys that mark the grants which were ended, before the hash of the grant. The value is the time.
 ENDED: Final = "grant-ended/"
 #: A grant is ended so long after its time. It is accepted for `SKEW_MS` more, and its last key packet may have an epoch that was
 #: announced and begins within two seconds.
@@ -111,7 +111,7 @@ class GrantExpiry:
                 if grant.hash in waiting:
                     self._keyless.add(name)
                 else:
-                    await self._log.put(ENDED + name, b"")
+                    await self._log.put(ENDED + name, b"%d" % now_ms)
                     self._keyless.discard(name)
 
     async def _end_keys(self, losses: Sequence[_Loss]) -> None:
@@ -204,12 +204,7 @@ class GrantExpiry:
     def _has_lapsed(self, loss: _Loss) -> bool:
         """Whether the grant would have been renewed if its holder had asked for keys in its last days."""
         grant = loss.grant
-        ends_before_issuer = grant.not_after_ms < grant.links[0].not_after_ms
-        return (
-            loss.holder is not None
-            and ends_before_issuer
-            and self._control.renewal.is_renewable(grant, loss.holder)
-        )
+        return loss.holder is not None and self._control.renewal.is_renewable(grant, loss.holder)
 
     def _began_after(self, since_ms: int, last_keys_ms: int) -> bool:
         """Whether a key is newer than the last keys of a holder. One with a date in the future is not known to be."""

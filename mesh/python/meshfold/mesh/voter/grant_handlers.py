@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final
 
 from meshfold.core.errors import (
+    ConfigError,
     FrameRejected,
     GrantDenied,
     GrantExpired,
@@ -20,7 +21,6 @@ from meshfold.core.errors import (
     WiringError,
 )
 from meshfold.core.model.registry import Action
-from meshfold.core.ports import Versioned
 from meshfold.mesh.member.authorization import (
     administers,
     holds_action,
@@ -29,6 +29,7 @@ from meshfold.mesh.member.authorization import (
     require_admin,
 )
 from meshfold.mesh.member.enrolment.link_grants import is_link_grant
+from meshfold.mesh.member.route_claims import parse_address
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, Nothing
@@ -56,6 +57,7 @@ from meshfold.mesh.protocol.grants import (
     GrantList,
     GrantRevocation,
     GrantRow,
+    GrantSource,
     IssueGrant,
     LinkCapability,
     Opens,
@@ -66,12 +68,13 @@ from meshfold.mesh.protocol.members import MEMBER, MemberIdentity, MemberName
 from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers, Responder
+from meshfold.mesh.rules.verbs import advice
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_default, is_revoked, logged_grants
+from meshfold.mesh.voter.credential_renewal import GRANTS, is_revoked, logged_grants
 from meshfold.mesh.voter.former_issuers import copies_of
-from meshfold.mesh.voter.grant_expiry import ENDED
-from meshfold.mesh.voter.policy_rules import ENDED_MS
+from meshfold.mesh.voter.renewal_terms import FOR_EVER, RENEWABLE, RenewalTerms, logged_terms
 from meshfold.security import Capability, Challenges, Grant, Identity, Link, Opener, tag_of
+from meshfold.security.grant import newest_generations
 from meshfold.security.identity import SKEW_MS
 from meshfold.security.key_tree import KEYED, path_of
 
@@ -79,8 +82,6 @@ __all__ = ("GrantHandlers",)
 
 #: Grants that the log may hold. One more is refused as `limit`.
 GRANTS_MAX: Final = 65_536
-#: Expired grants that are deleted at once.
-DELETED_MAX: Final = 1024
 
 
 class GrantHandlers:
@@ -106,6 +107,9 @@ class GrantHandlers:
         self._store = control.policy_store
         self._members = control.members
         self._renewal = control.renewal
+        self._rules = control.rules
+        self._dormancy = control.dormancy
+        self._held_rights = control.held_rights
         #: held while a grant is revoked, so that it is not issued again meanwhile
         self.revoking = asyncio.Lock()
         self._challenges = Challenges(me.context.cluster, me.keys.node_pub)
@@ -160,8 +164,10 @@ class GrantHandlers:
         # A member without a grant is registered, too: its name is taken from now on.
         self._check_possession(sender, request)
         await self._members.note(sender)
+        await self._dormancy.note_seen(sender)
+        self._store.named_routes[sender.tag] = [parse_address(route).text for route in request.routes]
         valid = await self._valid_grants(sender)
-        if not valid and not self._renewal.renewable(sender.node_pub):
+        if not valid and not self._is_entitled(sender):
             raise self._no_grant(sender, grants, refused)
         sender = trust.directory.lookup(sender.tag) or sender
         renewed = self._renewal.renew(sender, valid, self._store.record.grace_ms, login=request.login)
@@ -173,8 +179,8 @@ class GrantHandlers:
         valid = self._store.grants_with_keys(sender.tag)
         if not valid:
             raise GrantExpired(
-                f"the grants of {sender.name} expired, and so did the issuer of {me.name}, which would renew them",
-                fix=f"run `meshfold renew` at {me.name}, then start {sender.name} again",
+                f"the grants of {sender.name} have expired",
+                fix="`meshfold grant ls` lists them",
                 principal=sender.name,
                 action="",
                 route="",
@@ -184,12 +190,20 @@ class GrantHandlers:
             policy=self._store.record.encode(),
             voter_state=trust.known_voters.state().encode(),
             nonce=request.nonce,
-            grants=[grant.raw for grant in valid],
+            grants=[grant.raw for grant in newest_generations(valid)],
             login=renewed.login,
             # Also without a renewal: the answer with the last one may have been lost.
             identity=sender.raw,
             narrow=renewed.narrow,
             voters=[(trust.directory.lookup(voter.tag) or voter).raw for voter in trust.voters],
+        )
+
+    def _is_entitled(self, member: Identity) -> bool:
+        """Whether a member without a valid grant has a right that has not ended."""
+        now_ms = self._me.clock.now_ms()
+        lapsed = (logged_terms(self._log, grant) for grant in self._renewal.renewable(member.node_pub))
+        return any(terms is not None and terms.lasts_beyond(now_ms) for terms in lapsed) or bool(
+            self._rules.current.grants_of(member.name, now_ms) and not self._trust.is_retired(member)
         )
 
     async def keys_of(self, sender: Identity, request: KeysOf) -> KeyDelivery:
@@ -203,6 +217,7 @@ class GrantHandlers:
         member = trust.directory.admit(request.identity)
         if request.wrap:
             trust.directory.take_wrap(member.tag, request.wrap)
+        self._dormancy.require_awake(member)
         valid = await self._valid_grants(member)
         if not valid or member.tag in self._opener.starts.fenced:
             raise self._no_grant(member, [], "")
@@ -217,7 +232,7 @@ class GrantHandlers:
         was_revoked = any(link.hash in revoked for grant in grants for link in grant.links)
         return (GrantRevoked if was_revoked else GrantDenied)(
             f"{sender.name} holds no valid grant in this mesh" + (f" ({refused})" if refused else ""),
-            fix=f"issue one: meshfold grant issue {sender.name} ROUTE --action META_READ",
+            fix=advice(sender.name, Action.META_READ, ""),
             principal=sender.name,
             action="",
             route="",
@@ -233,6 +248,10 @@ class GrantHandlers:
                 with contextlib.suppress(FrameRejected):
                     self._book.add(grant, self._me.clock.now_ms())
         for grant in self._book.grants_of(sender.tag):
+            is_new = GRANTS + grant.hash.hex() not in self._log.state.values
+            if is_new and (terms := self._renewal.terms_of(grant, sender)) is not None:
+                # Such as the first grant of a voter. Without its terms it would not be given again once it has ended.
+                await self._log.put(RENEWABLE + grant.hash.hex(), terms.encode())
             await self._note(grant)
         return self._store.grants_with_keys(sender.tag)
 
@@ -244,38 +263,33 @@ class GrantHandlers:
 
     # -- writing grants --
 
-    async def note_renewable(self, grants: Sequence[Grant]) -> None:
+    async def note_renewable(self, grants: Mapping[Grant, RenewalTerms]) -> None:
         """Write grants that are renewed before they expire. Raises as the log."""
         # The book has all of them before anything is awaited, so that another query does not renew them again.
         for grant in grants:
             self._book.add(grant, self._me.clock.now_ms())
-        for grant in grants:
-            await self._note(grant)
-            await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", b"")
+        revision = self._rules.revision
+        self._renewal.being_written.update(grants)
+        try:
+            for grant, terms in grants.items():
+                # The terms come first. Without them, the next leader would take the grant for one that nobody renews.
+                await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", terms.encode())
+                await self._note(grant)
+        finally:
+            for grant in grants:
+                self._renewal.being_written.pop(grant, None)
+            if grants and self._rules.revision != revision:
+                self._rules.late_grants += 1
 
     async def _note(self, grant: Grant) -> None:
         key = f"{GRANTS}{grant.hash.hex()}"
         if key not in self._log.state.values:
-            noted = self._log.state.snapshot(GRANTS)
-            if len(noted) >= GRANTS_MAX and not await self._delete_expired(noted):
+            if len(self._log.state.snapshot(GRANTS)) >= GRANTS_MAX:
                 raise FrameRejected("limit", f"more than {GRANTS_MAX} grants")
             if is_link_grant(grant):
-                await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", b"")
+                await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", FOR_EVER.encode())
+            await self._held_rights.note(grant)
             await self._log.put(key, grant.raw)
-
-    async def _delete_expired(self, noted: Mapping[str, Versioned]) -> bool:
-        """Delete expired grants, except for revoked ones, which the policy still names. Return whether there were any."""
-        before_ms = self._me.clock.now_ms() - ENDED_MS
-        expired = []
-        for saved in noted.values():
-            grant = Grant.parse(saved.value)
-            was_ended = ENDED + grant.hash.hex() in self._log.state.values
-            if grant.not_after_ms < before_ms and was_ended and not self._is_revoked(grant):
-                expired.append(grant.hash.hex())
-        for name in expired[:DELETED_MAX]:
-            for prefix in (RENEWABLE, ENDED, GRANTS):
-                await self._log.delete(prefix + name)
-        return bool(expired)
 
     async def issue(self, sender: Identity, request: IssueGrant) -> SignedChange[GrantIssued]:
         """Answer `grant_issue`: write a grant that the issuer signed, and tell its holder."""
@@ -292,7 +306,8 @@ class GrantHandlers:
         ]
         await self.notify(grant.tag)
         return SignedChange(
-            GrantIssued(grant.hash.hex(), record.policy_epoch, opens, grant.not_after_ms), record.encode()
+            GrantIssued(grant.hash.hex(), record.policy_epoch, opens, grant.not_after_ms),
+            record.encode(),
         )
 
     async def notify(self, tag: bytes) -> None:
@@ -324,35 +339,21 @@ class GrantHandlers:
             )
         grant = Grant.parse(saved.value)
         require_admin(self._book, sender, "change grants", patterns_of(grant))
-        replaced = [
-            other.hash
-            for other in self._renewal.renewable(grant.subject_pub)
-            if other.capabilities == grant.capabilities
-        ]
+        if _source(logged_terms(self._log, grant)) == "rules":
+            raise ConfigError(
+                f"the rules give this grant to {self._name_of(grant.subject_pub)}, so the voters would issue it again",
+                fix="change rules.toml and run `meshfold apply`, or retire the node",
+                item=request.id,
+            )
         async with self.revoking:
-            gone = copies_of(self._log, {grant.hash, *self._renewals(grant)})
-            record = await self._store.revoke(gone, grant)
-        # The policy drops a revocation when the grant has expired. Without a mark it is not renewed after that.
-        for revoked in sorted({grant.hash, *replaced}):
-            await self._log.delete(f"{RENEWABLE}{revoked.hex()}")
+            generations = self._renewal.generations(grant, self._members.by_tag(grant.tag))
+            now_ms = self._me.clock.now_ms()
+            valid = {other.hash for other in generations if now_ms <= other.not_after_ms + SKEW_MS}
+            record = await self._store.revoke(copies_of(self._log, {grant.hash, *valid}), grant)
+        # The policy drops a revocation when the grant has expired. Without terms it is not renewed after that.
+        for revoked in generations:
+            await self._log.delete(f"{RENEWABLE}{revoked.hash.hex()}")
         return SignedChange(GrantRevocation(request.id, record.policy_epoch), record.encode())
-
-    def _renewals(self, grant: Grant) -> list[bytes]:
-        """Hashes of the grants that replaced this one, or that it replaced. The holder has both for a while."""
-        renewable = {other.hash for other in self._renewal.renewable(grant.subject_pub)}
-        holder = self._trust.directory.lookup(grant.tag)
-        default = holder is not None and is_default(grant, holder)
-        if not default and grant.hash not in renewable:
-            return []
-        now_ms = self._me.clock.now_ms()
-        return [
-            other.hash
-            for other in logged_grants(self._log, grant.subject_pub)
-            if other.capabilities == grant.capabilities
-            and other.hash != grant.hash
-            and now_ms <= other.not_after_ms + SKEW_MS
-            and (default or other.hash in renewable)
-        ]
 
     # -- reading grants --
 
@@ -375,6 +376,8 @@ class GrantHandlers:
         return GrantList([self._row(grant_id, grant) for grant_id, grant in visible.items()])
 
     def _row(self, grant_id: str, grant: Grant) -> GrantRow:
+        holder = self._members.by_tag(grant.tag)
+        terms = logged_terms(self._log, grant) if holder is None else self._renewal.terms_of(grant, holder)
         return GrantRow(
             id=grant_id,
             subject=self._name_of(grant.subject_pub),
@@ -385,6 +388,8 @@ class GrantHandlers:
             not_before_ms=grant.not_before_ms,
             not_after_ms=grant.not_after_ms,
             revoked=self._is_revoked(grant),
+            source=_source(terms),
+            ends_ms=grant.not_after_ms if terms is None else terms.until_ms,
         )
 
     async def show(self, sender: Identity, request: ShowGrant) -> GrantDetails:
@@ -410,15 +415,22 @@ class GrantHandlers:
             issuer=self._name_of(link.issuer_pub),
             subject=self._name_of(link.subject_pub),
             not_before_ms=link.not_before_ms,
-            not_after_ms=link.not_after_ms,
+            not_after_ms=self._book.end_ms(link),
             policy_epoch=link.policy_epoch,
             depth_left=link.depth_left,
             capabilities=[_with_caveats(capability) for capability in link.capabilities],
         )
 
     def _name_of(self, node_pub: bytes) -> str:
-        identity = self._trust.directory.lookup(tag_of(node_pub))
+        tag = tag_of(node_pub)
+        identity = self._trust.directory.lookup(tag) or self._members.by_tag(tag)
         return identity.name if identity is not None else node_pub.hex()[:16]
+
+
+def _source(terms: RenewalTerms | None) -> GrantSource:
+    if terms is None:
+        return "temporary"
+    return "rules" if terms.by_rules else "invitation"
 
 
 def _with_caveats(capability: Capability) -> LinkCapability:

@@ -58,6 +58,15 @@ class InviteLog:
         }
         return min(latest.values(), default=None)
 
+    def open_for(self, node: str, now_ms: int) -> list[str]:
+        """The ids of the tokens that can still admit a node of this name, or another one of its fleet."""
+        return [
+            invite.token.id.hex()
+            for invite in self.all(now_ms)
+            if not invite.spent
+            and invite.token.name == (node.rpartition("-")[0] if invite.token.fleet else node)
+        ]
+
     def all(self, valid_ms: int = 0) -> list[Invite]:
         """Every invite that is not withdrawn, and has not expired by `valid_ms`, in the order of expiry."""
         invites = (

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from functools import partial
 from typing import Final
 
 from meshfold.core import Address
@@ -21,7 +20,6 @@ from meshfold.core.errors import (
     TransportClosed,
     WiringError,
 )
-from meshfold.core.model.problems import Problems
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_admin
 from meshfold.mesh.member.policy_sync import PolicySync
@@ -43,13 +41,14 @@ from meshfold.mesh.protocol.keys import (
     Shredding,
     ShredKey,
 )
-from meshfold.mesh.protocol.members import NODE_DECIDE, ChooseCopy, RefusedCopy
+from meshfold.mesh.protocol.members import NODE_DECIDE, ChooseCopy, RefusedCopies
 from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.protocol.records import Tally
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.key_rotation import AGE_MS_MAX
 from meshfold.security import Identity, Opener
 from meshfold.security.capability import check_pattern
 from meshfold.security.key_tree import path_of
@@ -60,7 +59,8 @@ __all__ = ("KeyHandlers",)
 #: How long a grantee is asked whether it has erased an epoch: seconds, and number of queries.
 CONFIRM_S: Final = 2.0
 CONFIRM_TRIES: Final = 10
-#: Time between two removals of revocations that have ended.
+#: Time before the first removal of revocations that have ended, and between two.
+FIRST_PRUNE_MS: Final = 600_000
 PRUNE_MS: Final = 6 * 3_600_000
 
 
@@ -72,7 +72,6 @@ class KeyHandlers:
         me: ThisNode,
         trust: MeshTrust,
         opener: Opener,
-        problems: Problems,
         requester: Requester,
         handlers: Handlers,
         control: Control,
@@ -82,7 +81,6 @@ class KeyHandlers:
         self._me = me
         self._trust = trust
         self._opener = opener
-        self._problems = problems
         self._requester = requester
         self._control = control
         self._store = control.policy_store
@@ -90,7 +88,8 @@ class KeyHandlers:
         self._clock_check = clock_check
         #: the tallies that the rotation plan has of each node
         self._counted: dict[bytes, list[Tally]] = {}
-        self._pruned_ms = me.clock.mono_ms()
+        #: a voter that is restarted often prunes, too
+        self._pruned_ms = me.clock.mono_ms() - PRUNE_MS + FIRST_PRUNE_MS
         handlers.serve(KEY_LIST, self.listing)
         handlers.serve(KEY_ROTATE, self.rotate)
         handlers.serve(KEY_SHRED, self.shred)
@@ -110,16 +109,22 @@ class KeyHandlers:
             "rotating keys",
             HEARTBEAT_MS / 1000,
             self._rotate_due,
-            problem="keys are not rotated by their age",
+            problem="keys that are due are not rotated",
             quiet=(NotLeader, NoQuorum),
         )
-        scope.every("pruning revocations", HEARTBEAT_MS / 1000, partial(self._prune_if_due, scope))
+        scope.every(
+            "pruning revocations",
+            HEARTBEAT_MS / 1000,
+            self._prune_if_due,
+            problem="ended revocations not left out",
+            quiet=(NotLeader, NoQuorum),
+        )
 
     async def _publish(self) -> None:
         await self._store.lead()
         await self._store.publish()
 
-    async def _prune_if_due(self, scope: Scope) -> None:
+    async def _prune_if_due(self) -> None:
         clock = self._me.clock
         # With a clock that is ahead, revocations that still hold would seem to have ended.
         if (
@@ -127,9 +132,8 @@ class KeyHandlers:
             and clock.mono_ms() - self._pruned_ms > PRUNE_MS
             and self._clock_check.confirmed
         ):
+            await self._store.prune(clock.now_ms())
             self._pruned_ms = clock.mono_ms()
-            prune = partial(self._store.prune, clock.now_ms())
-            await scope.attempt("revocations", prune, problem="ended revocations not left out")
 
     def _count_frames(self) -> None:
         """Add the frame counters of the last heartbeats to the rotation plan."""
@@ -155,16 +159,7 @@ class KeyHandlers:
             async with self._store.choosing_rotations:
                 root_age_ms = await self._store.root_age_ms()
                 for path in self._store.plan.due(self._me.clock.mono_ms(), root_age_ms):
-                    await self._rotate_planned(path)
-
-    async def _rotate_planned(self, path: tuple[str, ...]) -> None:
-        problems = self._problems
-        place = ".".join(path) or ">"
-        try:
-            await self._store.rotate(path)
-            problems.clear(f"epoch {place}")
-        except MeshfoldError as error:
-            problems.report(f"epoch {place}", f"{place} not rotated: {error}")
+                    await self._store.rotate(path)
 
     def _require_admin(self, sender: Identity, to: str, pattern: str = ">") -> None:
         require_admin(self._trust.book, sender, to, (pattern,))
@@ -192,7 +187,8 @@ class KeyHandlers:
             )
             for raised in self._store.listed()
         ]
-        return EpochList(rows, record.policy_epoch, record.suite)
+        next_rotation_ms = self._me.clock.now_ms() + AGE_MS_MAX - await self._store.root_age_ms()
+        return EpochList(rows, record.policy_epoch, record.suite, next_rotation_ms)
 
     async def rotate(self, sender: Identity, request: RotateKey) -> SignedChange[Rotation]:
         """Answer `key_rotate`: begin a new epoch for a route, or for everything below a prefix."""
@@ -254,8 +250,8 @@ class KeyHandlers:
         actions = (Action.META_READ, Action.PAYLOAD_OPEN, Action.OWN, Action.DEBUG_READ)
         return any(self._trust.book.probe(tag, action, address).allowed for action in actions)
 
-    async def decide(self, sender: Identity, request: ChooseCopy) -> SignedChange[RefusedCopy]:
-        """Answer `node_decide`: accept one incarnation of a node of which two copies were seen."""
+    async def decide(self, sender: Identity, request: ChooseCopy) -> SignedChange[RefusedCopies]:
+        """Answer `node_decide`: accept one incarnation of a node of which several copies were seen."""
         self._require_admin(sender, "decide between two copies of a node")
         name = request.node
         identity = self._control.members.by_name(name)
@@ -266,12 +262,14 @@ class KeyHandlers:
                 "an incarnation has 16 hex digits", fix="`meshfold status` shows them", item="incarnation"
             )
         incarnation = bytes.fromhex(request.incarnation)
-        refused = self._opener.starts.rival(identity.tag, incarnation)
-        if refused is None:
+        refused = self._opener.starts.rivals(identity.tag, incarnation)
+        if not refused:
             raise WiringError(
-                f"{incarnation.hex()} is not one of two copies of {name}",
-                fix="`meshfold status` names both where there are two",
+                f"{incarnation.hex()} is not one of several copies of {name}",
+                fix="`meshfold status` names them where there are several",
                 item="incarnation",
             )
         record = await self._store.decide_clone(identity.tag, refused)
-        return SignedChange(RefusedCopy(refused.hex(), record.policy_epoch), record.encode())
+        return SignedChange(
+            RefusedCopies([copy.hex() for copy in refused], record.policy_epoch), record.encode()
+        )

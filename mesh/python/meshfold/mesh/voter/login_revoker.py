@@ -2,8 +2,8 @@
 
 The voter that leads does this, and keeps the revoked logins in the control log for the next one.
 It sends the servers a new account JWT that names login keys, each with a time: logins
-issued until then are refused. A node with grants left has `LEAD_S` to fetch a login for them first. A retired node is refused
-until its last login has expired. A restarted server has lost the revocations, and gets them again.
+issued until then are refused. A node with grants left has `LEAD_S` to fetch a login for them first. All logins of a retired node
+are refused. A restarted server has lost the revocations, and gets them again.
 """
 
 from __future__ import annotations
@@ -250,5 +250,5 @@ class LoginRevoker:
 
 
 def _ends_s(retired: Identity, now_s: int) -> int:
-    """When the last login of a retired node expires, seconds since 1970. A narrow one is valid as long as the identity."""
+    """When the identity of a retired node and its last login with an end have expired, in seconds since 1970."""
     return max(retired.not_after_ms // 1000, now_s + LOGIN_S_MAX) + 1

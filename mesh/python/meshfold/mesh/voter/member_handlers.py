@@ -1,6 +1,7 @@
-"""Answers the queries about members: list, retire, remove.
+"""Answers the queries about members: list, approve, retire, remove.
 
-Retiring revokes the key and every grant of a member. Removing deletes its record, which is refused unless it was retired.
+Retiring revokes the key and every grant of a member. Its consumers are then deleted, and its leases are not
+extended. Removing deletes its record, which is refused unless it was retired.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import Nothing
 from meshfold.mesh.protocol.members import (
+    MEMBER_APPROVE,
     MEMBER_LIST,
     MEMBER_REMOVE,
     MEMBER_RETIRE,
@@ -27,7 +29,7 @@ from meshfold.mesh.protocol.members import (
 from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.member_registry import FORMER, PREFIX
+from meshfold.mesh.voter.invite_log import InviteLog
 from meshfold.security import Grant, Identity
 
 __all__ = ("MemberHandlers",)
@@ -47,6 +49,7 @@ class MemberHandlers:
         self._trust = trust
         self._control = control
         handlers.serve(MEMBER_LIST, self.members)
+        handlers.serve(MEMBER_APPROVE, self.approve)
         handlers.serve(MEMBER_RETIRE, self.retire)
         handlers.serve(MEMBER_REMOVE, self.remove)
 
@@ -56,6 +59,20 @@ class MemberHandlers:
             require_action(self._trust.book, sender, Action.META_READ, "list members")
         rows = [self._row(member) for member in await self._control.members.all()]
         return RecordedMembers(sorted(rows, key=lambda row: (row.name, row.id)))
+
+    async def approve(self, sender: Identity, request: WhichMember) -> RecordedMember:
+        """Answer `member_approve`: let a dormant member come back. For any other, its absence counts from now on.
+
+        :raises ConfigError: if no member matches, several do, or it is retired
+        """
+        require_admin(self._trust.book, sender, "approve a member")
+        identity = await self._find(request.node)
+        if self._control.members.is_retired(identity.node_pub):
+            raise ConfigError(
+                f"{identity.name} is retired", fix="let it join again with a token", item=identity.name
+            )
+        await self._control.dormancy.approve(identity)
+        return self._row(identity)
 
     async def retire(self, sender: Identity, request: WhichMember) -> SignedChange[RetiredMember]:
         """Answer `member_retire`: revoke the key and every grant of a member.
@@ -73,11 +90,16 @@ class MemberHandlers:
         store = self._control.policy_store
         # A client repeats a query that takes long. The second one waits for the first, and then has nothing to do.
         async with self._revoking:
-            if identity.node_pub not in store.record.revoked:
+            if not self._control.members.is_retired(identity.node_pub):
                 grants = await self._grants(identity)
                 await store.revoke([identity.node_pub, *(grant.hash for grant in grants)], None)
         record = store.record
-        retired = RetiredMember(**structs.asdict(self._row(identity)), policy_epoch=record.policy_epoch)
+        tokens = InviteLog(self._control.log, self._control.authority).open_for(
+            identity.name, self._me.clock.now_ms()
+        )
+        retired = RetiredMember(
+            **structs.asdict(self._row(identity)), policy_epoch=record.policy_epoch, tokens=tokens
+        )
         return SignedChange(retired, record.encode())
 
     async def remove(self, sender: Identity, request: WhichMember) -> RecordedMember:
@@ -94,8 +116,7 @@ class MemberHandlers:
                 fix=f"first: meshfold node retire {identity.name}",
                 item=identity.name,
             )
-        for prefix in (FORMER, PREFIX):
-            await self._control.log.delete(prefix + identity.tag.hex())
+        await self._control.members.forget(identity)
         return row
 
     async def _find(self, which: str) -> Identity:
@@ -134,7 +155,8 @@ class MemberHandlers:
             id=identity.tag.hex(),
             roles=list(identity.roles),
             alive=own or trust.directory.alive(identity.tag),
-            retired=identity.node_pub in self._control.policy_store.record.revoked,
+            retired=self._control.members.is_retired(identity.node_pub),
+            dormant=self._control.dormancy.is_dormant(identity),
             voter=identity.tag in trust.voters_by_tag,
             incarnation=incarnation.hex() if incarnation is not None else None,
             not_after_ms=identity.not_after_ms,

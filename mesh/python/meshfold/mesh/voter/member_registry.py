@@ -1,6 +1,6 @@
 """The members in the control log: one record for each, and at most one member for each name.
 
-A name belongs to the key that joined under it. Another key can take it after that member was retired, or its identity expired.
+A name belongs to the key that joined under it. Another key can take it only after that member was retired.
 """
 
 from __future__ import annotations
@@ -11,15 +11,19 @@ from typing import Final
 
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.security import Identity
 
-__all__ = ("PREFIX", "MemberRegistry")
+__all__ = ("LIVES", "PREFIX", "RESTORED", "RETIRED", "SEEN", "MemberRegistry")
 
 PREFIX: Final = "member/"
-#: Prefix of the identities that were replaced by those of another issuer.
-FORMER: Final = "member-before/"
+#: Prefix of the log keys that mark retired nodes which the policy no longer names, before the public key in hex.
+RETIRED: Final = "retired/"
+#: Prefixes of the log keys with the last incarnations of a member, and with the time of its last restore, before its tag.
+LIVES: Final = "lives/"
+RESTORED: Final = "restored/"
+#: The same for the time when it was last here.
+SEEN: Final = "seen/"
 
 
 class MemberRegistry:
@@ -30,12 +34,10 @@ class MemberRegistry:
 
     def __init__(
         self,
-        clock: HybridClock,
         known_voters: KnownVoters,
         log: RaftLog,
         revoked: Callable[[], frozenset[bytes]],
     ) -> None:
-        self._clock = clock
         self._known_voters = known_voters
         self._log = log
         self._revoked = revoked
@@ -65,14 +67,12 @@ class MemberRegistry:
         saved = self._log.state.values.get(PREFIX + tag.hex())
         return None if saved is None else Identity.parse(saved.value)
 
-    def is_recorded(self, identity: Identity) -> bool:
-        """Whether the log has this very record: as the member's newest, or as the one before, which it may still use."""
-        saved = (self._log.state.values.get(prefix + identity.tag.hex()) for prefix in (PREFIX, FORMER))
-        return any(entry is not None and entry.value == identity.raw for entry in saved)
+    def is_retired(self, node_pub: bytes) -> bool:
+        """Whether a key was ever retired, as far as this voter has applied the log."""
+        return node_pub in self._revoked() or RETIRED + node_pub.hex() in self._log.state.values
 
     def _holds(self, identity: Identity, name: str) -> bool:
-        ended = identity.not_after_ms < self._clock.now_ms()
-        return identity.name == name and not ended and identity.node_pub not in self._revoked()
+        return identity.name == name and not self.is_retired(identity.node_pub)
 
     async def note(self, identity: Identity) -> None:
         """Write the identity of a member, if it is new and its key is not revoked. Call it after `PolicyStore.lead`.
@@ -83,12 +83,15 @@ class MemberRegistry:
         key = f"{PREFIX}{identity.tag.hex()}"
         async with self._noting:
             known = self._log.state.values.get(key)
-            if (known is not None and known.value == identity.raw) or identity.node_pub in self._revoked():
+            if (known is not None and known.value == identity.raw) or self.is_retired(identity.node_pub):
                 return
             self.check_free(identity.name, identity.node_pub)
-            if known is not None and identity.issuer_pub not in known.value:
-                await self._log.put(FORMER + identity.tag.hex(), known.value)
             await self._log.put(key, identity.raw)
+
+    async def forget(self, member: Identity) -> None:
+        """Delete what the log has of a retired member. Raises as the log."""
+        for prefix in (LIVES, RESTORED, SEEN, PREFIX):
+            await self._log.delete(prefix + member.tag.hex())
 
     def check_free(self, name: str, node_pub: bytes) -> None:
         """Return if the key may have the name.

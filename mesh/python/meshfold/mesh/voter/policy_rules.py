@@ -8,6 +8,7 @@ from typing import Final
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Versioned
 from meshfold.mesh.member.enrolment.link_grants import carried, carries
+from meshfold.mesh.rules import GrantedRights
 from meshfold.security import Epochs, Grant, Identity, PolicyRecord
 from meshfold.security.capability import pattern_covers
 from meshfold.security.epochs import DEPTH
@@ -89,18 +90,21 @@ def loses_rights(ended: Grant, remaining: Sequence[Grant]) -> bool:
     )
 
 
-def lost_paths(ended: Grant, remaining: Sequence[Grant]) -> list[Path]:
-    """The nodes of the key tree of which a grant gave a key that the holder's remaining grants do not give."""
+def lost_paths(ended: Grant, remaining: Sequence[Grant], coming: Sequence[GrantedRights] = ()) -> list[Path]:
+    """The nodes of the key tree of which a grant gave a key that the holder's remaining grants do not give.
+
+    :param coming: what the holder is about to be granted
+    """
     patterns = [pattern for pattern in carried([ended]) if not carries(remaining, pattern)]
     patterns += [
         capability.pattern
         for capability in ended.capabilities
-        if key_classes(capability.actions) - key_classes(_allowed(remaining, capability.pattern))
+        if key_classes(capability.actions) - key_classes(_allowed([*remaining, *coming], capability.pattern))
     ]
     return topmost(map(path_of, patterns))
 
 
-def _allowed(grants: Iterable[Grant], pattern: str) -> Action:
+def _allowed(grants: Iterable[Grant | GrantedRights], pattern: str) -> Action:
     """The actions that grants allow on every address of a pattern. Caveats change neither keys nor logins."""
     actions = Action(0)
     for grant in grants:

@@ -7,13 +7,22 @@ is published. One node publishes both, so the packets arrive first.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from typing import Final
 
 from meshfold.consensus import RaftLog
 from meshfold.core import Address
-from meshfold.core.errors import ConfigError, FrameRejected, NoQuorum, QueueFull, WiringError
+from meshfold.core.errors import (
+    ConfigError,
+    FrameRejected,
+    KeyMissing,
+    NoQuorum,
+    QueueFull,
+    TooLarge,
+    WiringError,
+)
+from meshfold.core.logs import get_logger
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Versioned
 from meshfold.mesh.member.connection import BrokerConnection
@@ -25,6 +34,7 @@ from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.voter.credential_renewal import GRANTS
 from meshfold.mesh.voter.key_rotation import RotationPlan
 from meshfold.mesh.voter.last_signed import Rank
+from meshfold.mesh.voter.member_registry import RETIRED
 from meshfold.mesh.voter.policy_rules import (
     Path,
     ended_revocations,
@@ -37,7 +47,8 @@ from meshfold.mesh.voter.shared_keys import SharedKeys
 from meshfold.security import Epochs, Grant, Identity, KeyTree, PolicyRecord, Raise, Sealer, voters_hash
 from meshfold.security.codec import Reader
 from meshfold.security.epochs import DEPTH, OUTSIDE
-from meshfold.security.key_tree import KEYED, path_of
+from meshfold.security.identity import utc
+from meshfold.security.key_tree import keyed_paths
 
 __all__ = ("PolicyStore",)
 
@@ -52,13 +63,15 @@ VOTERS_KEY: Final = "voters/list"
 NEXT_KEY: Final = "voters/next"
 #: The log key with the time at which the root's first epoch began, in ms since 1970. The record dates only later ones.
 FIRST_EPOCH_KEY: Final = "first-epoch"
-#: Prefix of the log keys of former raises, which grants for earlier epochs need.
+#: Prefix of the log keys of former raises. They tell when each key was used.
 PAST_PREFIX: Final = "epochs/"
-#: Former raises that are kept. Keys of epochs before them open nothing any more.
+#: Former raises below the root that are kept. Earlier epochs of shreddable routes cannot be read any more. Those of the root are all kept.
 PAST_MAX: Final = 16_384
 #: Shreddable routes of one owner, and of all. Each has an entry in every policy record.
 DECLARED_EACH_MAX: Final = 64
 DECLARED_MAX: Final = 512
+
+_log = get_logger("meshfold.mesh")
 
 
 class PolicyStore:
@@ -100,6 +113,8 @@ class PolicyStore:
         self.record = PolicyRecord(me.context.cluster, voters_hash(trust.voters), 0, 0, grace_ms=grace_ms)
         self.plan = RotationPlan()
         self._past: list[Raise] = []
+        #: by tag: the addresses that each member has last named in a query for keys
+        self.named_routes: dict[bytes, list[str]] = {}
         #: key packets made since the start
         self.packets = 0
 
@@ -130,13 +145,14 @@ class PolicyStore:
         """Return when this voter may decide: it leads, has the newest record, and holds every key that the log lists.
 
         :raises NotLeader: if another voter leads
-        :raises NoQuorum: if no majority answers, or none of the voters that answer has a missing key
+        :raises NoQuorum: if no majority answers or has renewed the issuers, or none of the voters that answer has a missing key
         """
         # The read proves the leadership. It is outside the lock, so that concurrent callers share a round of heartbeats.
         await self._log.get(POLICY_KEY)
         async with self._leading:
             self._take(self._log.state.values.get(POLICY_KEY))
             await self._follow_voters()
+            self._require_term()
             term = self._log.status().term
             if term == self._verified_term and self.is_current:
                 return
@@ -172,6 +188,16 @@ class PolicyStore:
         if not self._trust.is_voter:
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
 
+    def _require_term(self) -> None:
+        """Return if the grants of the issuers count. After a long time without voters they do not, for a moment."""
+        known = self._trust.known_voters
+        if not known.in_term(self._me.clock.now_ms()):
+            raise NoQuorum(
+                f"by the clock of {self._me.name}, the issuers ended at {utc(known.term_ends_ms)} and are not renewed yet",
+                fix="start the voters that are away, and check their clocks",
+                group=GROUP,
+            )
+
     def _draw_first(self) -> None:
         """Generate the first keys of a new mesh."""
         self.tree.store.draw_roots(0)
@@ -200,9 +226,16 @@ class PolicyStore:
             if key not in saved or saved[key].value != raw:
                 await self._log.put(key, raw)
         saved = await self._log.snapshot(PAST_PREFIX)
-        for key in sorted(saved)[:-PAST_MAX]:
+        past = {key: Raise.read(Reader(saved[key].value)) for key in sorted(saved)}
+        for key in [key for key, raised in past.items() if raised.path][:-PAST_MAX]:
             await self._log.delete(key)
-        self._past = [Raise.read(Reader(saved[key].value)) for key in sorted(saved)[-PAST_MAX:]]
+            del past[key]
+        self._past = list(past.values())
+
+    @property
+    def history(self) -> list[Raise]:
+        """The key rotations since the mesh was created. Some are in it twice."""
+        return [*self._past, *self.record.epochs.raises]
 
     async def change(self, make: Callable[[PolicyRecord], PolicyRecord]) -> PolicyRecord:
         """Replace the record. The new one is signed by a majority and logged on return.
@@ -262,7 +295,7 @@ class PolicyStore:
             grants,
             hlc=self._me.clock.stamp(),
             epochs=self.record.epochs,
-            past=self._past,
+            named=self.named_routes.get(grantee.tag, ()),
         )
 
     def _raised(self, epochs: Epochs, paths: Iterable[Path], policy_epoch: int, activate_ms: int) -> Epochs:
@@ -367,16 +400,26 @@ class PolicyStore:
             held.hash in gone for held in self._trust.book.grants_of(grant.tag)
         )
 
+        return await self.revoke_and_rotate(gone, paths, members=holder_left)
+
+    async def revoke_and_rotate(
+        self, gone: Collection[bytes], paths: list[Path], *, members: bool
+    ) -> PolicyRecord:
+        """Revoke grants or keys, and give these nodes of the key tree new keys at once.
+
+        :param members: whether the members' key is replaced, too
+        """
+
         def revoked(record: PolicyRecord) -> PolicyRecord:
             epoch = record.policy_epoch + 1
             everything = [*paths, *shreddable_below(record.epochs, paths)]
             epochs = self._raised(record.epochs, everything, epoch, self._me.clock.now_ms())
-            return replace(record, policy_epoch=epoch, revoked=record.revoked | gone, epochs=epochs)
+            return replace(record, policy_epoch=epoch, revoked=record.revoked.union(gone), epochs=epochs)
 
-        if holder_left:
+        if members:
             await self._draw_members()
         record = await self.change(revoked)
-        await self._announce(paths, members=holder_left)
+        await self._announce(paths, members=members)
         return record
 
     async def prune(self, now_ms: int) -> bool:
@@ -387,6 +430,11 @@ class PolicyStore:
         ended = ended_revocations(self.record, now_ms, grants, members)
         if not ended:
             return False
+        # Otherwise a retired node could come back by proving its key.
+        keys = {Identity.parse(saved.value).node_pub for saved in members.values()}
+        keys.update(link.subject_pub for saved in grants.values() for link in Grant.parse(saved.value).links)
+        for node_pub in sorted(ended & keys):
+            await self._log.put(RETIRED + node_pub.hex(), b"")
         await self.change(
             lambda record: replace(
                 record, policy_epoch=record.policy_epoch + 1, revoked=record.revoked - ended
@@ -473,14 +521,14 @@ class PolicyStore:
         await self.publish()
         return record
 
-    async def decide_clone(self, tag: bytes, incarnation: bytes) -> PolicyRecord:
-        """Refuse an incarnation of a node, and those that follow it. The other of two copies goes on."""
+    async def decide_clone(self, tag: bytes, incarnations: list[bytes]) -> PolicyRecord:
+        """Refuse incarnations of a node, and those that follow them. The remaining copy goes on."""
 
         def decided(record: PolicyRecord) -> PolicyRecord:
             return replace(
                 record,
                 policy_epoch=record.policy_epoch + 1,
-                decided=tuple(sorted({*record.decided, (tag, incarnation)})),
+                decided=tuple(sorted({*record.decided, *((tag, copy) for copy in incarnations)})),
             )
 
         record = await self.change(decided)
@@ -498,18 +546,25 @@ class PolicyStore:
             grants = self.grants_with_keys(tag)
             if grantee is None or not grants or trust.directory.gone(tag, SILENT_S):
                 continue
-            if members or self._concerned(grants, paths):
-                packet = self.packet_for(grantee, grants)
-                await self._connection.transport.publish(self._connection.subjects.node("k", tag), packet)
+            if members or self._concerned(tag, grants, paths):
+                await self._send_packet(grantee, grants)
         await self.publish()
 
-    def _concerned(self, grants: list[Grant], paths: list[Path]) -> bool:
+    async def _send_packet(self, grantee: Identity, grants: list[Grant]) -> None:
+        """A packet that cannot be made concerns only its node. That asks for its keys, and gets the error."""
+        try:
+            packet = self.packet_for(grantee, grants)
+            await self._connection.transport.publish(self._connection.subjects.node("k", grantee.tag), packet)
+        except (FrameRejected, KeyMissing, TooLarge) as error:
+            _log.warning("%s gets no key packet: %s", grantee.name, error)
+
+    def _concerned(self, tag: bytes, grants: list[Grant], paths: list[Path]) -> bool:
         """Whether the holder of these grants needs a packet. A node with the key of an ancestor derives the new keys itself."""
         held = [
-            path_of(capability.pattern)
+            path
             for grant in grants
             for capability in grant.capabilities
-            if capability.actions & KEYED
+            for path in keyed_paths(capability, self.named_routes.get(tag, ()))
         ]
         for path in paths:
             outside = len(path) == DEPTH and self.record.epochs.outside(path)

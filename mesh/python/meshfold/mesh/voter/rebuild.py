@@ -53,6 +53,7 @@ EPOCHS_SKIPPED: Final = 256
 MAY_BE_LOST: Final = (
     "revocations, unless --policy has them: compare `meshfold grant ls` and `meshfold node ls` with what you know, and revoke again",
     "grants and members: nodes that run show theirs again; others may have to join again",
+    "later revisions of the rules: compare with `meshfold plan`, and apply them again",
     "values that applications wrote to the control log",
     "keys of later epochs, and with them recordings of that time",
     "uses of join tokens, so all tokens are withdrawn",
@@ -99,8 +100,6 @@ def rebuild(
         seen = _policies(state, own, newer_policy)
         if dry_run:
             return rebuilt
-        if authority.due(now_ms):
-            authority.renew(lock, now_ms)
         voter = Voter(identity, authority.issuer.certificate)
         voters = VoterList.propose(root, max(known.number + POLICIES_SKIPPED, now_ms), (), (voter,), now_ms)
         tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))

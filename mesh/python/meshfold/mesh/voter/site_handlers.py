@@ -32,7 +32,7 @@ class SiteHandlers:
         self._book = book
         self._audit = audit
         self._control = control
-        self._catalog = StoreCatalog(control.log)
+        self._catalog = StoreCatalog(control.log, control.rules)
 
     async def vouch(self, sender: Identity, query: Vouch) -> Vouched:
         """Answer `site_vouch`. See `Vouchers.write`."""

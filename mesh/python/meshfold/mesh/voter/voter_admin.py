@@ -63,7 +63,7 @@ async def _states(
 
 
 def _row(node: Identity, state: _State | None, *, votes: bool) -> VoterRow:
-    replica, certificate = state or _State(Replica(b"", b"", applied=None, leads=False, trouble=""), None)
+    replica = state.replica if state else Replica(b"", b"", applied=None, leads=False, trouble="")
     return VoterRow(
         name=node.name,
         id=node.tag.hex(),
@@ -71,7 +71,6 @@ def _row(node: Identity, state: _State | None, *, votes: bool) -> VoterRow:
         responds=replica.applied is not None,
         applied=replica.applied,
         trouble=replica.trouble,
-        issuer_until_ms=certificate.not_after_ms if certificate else None,
     )
 
 
@@ -83,7 +82,7 @@ async def list_voters(known_voters: KnownVoters, policy: PolicyKeeper, requester
     leader = next((row.name for row in rows if row.role == "leader"), None)
     record = policy.record
     grace_s = record.grace_ms / 1000 if record.signatures else None
-    return VoterListing(known.number, leader, grace_s, rows)
+    return VoterListing(known.number, leader, grace_s, known.term_ends_ms, rows)
 
 
 async def recorded_member(directory: Directory, voter_client: VoterClient, name: str) -> Identity | None:

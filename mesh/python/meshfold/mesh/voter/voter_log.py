@@ -9,6 +9,7 @@ from pathlib import Path
 from meshfold.consensus import RaftLog, Wire
 from meshfold.consensus.log_store import SHARED
 from meshfold.core.errors import ConfigError
+from meshfold.core.formats import Format
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
@@ -21,8 +22,13 @@ __all__ = ("erase_keys", "group_folder", "open_group")
 
 
 def group_folder(state_dir: Path, identity: Identity) -> Path:
-    """The folder of a voter."""
-    return state_dir / "voter" / identity.tag.hex()
+    """Return the folder of a voter.
+
+    :raises NewerFormat: if a newer version has written it
+    """
+    folder = state_dir / "voter" / identity.tag.hex()
+    Format.CONTROL_LOG.check_folder(folder)
+    return folder
 
 
 def _refuse_log_of_one(state_dir: Path) -> None:
@@ -64,6 +70,7 @@ def open_group(me: ThisNode, trust: MeshTrust, wire: Wire) -> RaftLog:
             item=str(path),
         )
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    Format.CONTROL_LOG.mark_folder(path.parent)
     log = RaftLog.open(
         path,
         group=GROUP,

@@ -122,7 +122,7 @@ class VoterRole:
             )
             log_scope.defer(self._forget_services)
             self.services = VoterServices(parts, scope, control)
-            parts.trust.directory.is_recorded = control.members.is_recorded
+            parts.trust.directory.recorded = control.members
             await self.services.listen()
             if self._started:
                 await self.services.start()
@@ -139,7 +139,7 @@ class VoterRole:
 
     def _forget_services(self) -> None:
         self.services = None
-        self._trust.directory.is_recorded = lambda identity: False
+        self._trust.directory.recorded = None
 
     def _on_transport_event(self, event: TransportEvent) -> None:
         if self.services is not None:

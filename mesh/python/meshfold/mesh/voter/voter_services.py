@@ -11,7 +11,6 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.connection import BrokerConnection
-from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.sealing import Sealing
@@ -23,15 +22,22 @@ from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold.mesh.voter.admissions import Admissions
+from meshfold.mesh.voter.backup_schedule import BackupSchedule
 from meshfold.mesh.voter.contact_handlers import ContactHandlers
 from meshfold.mesh.voter.control import Control, LeaderHandlers
+from meshfold.mesh.voter.earlier_key_handlers import EarlierKeyHandlers
+from meshfold.mesh.voter.ended_grants import forget_ended_grants
 from meshfold.mesh.voter.expected_members import ExpectedMembers
 from meshfold.mesh.voter.former_issuers import FormerIssuers
 from meshfold.mesh.voter.grant_expiry import GrantExpiry
 from meshfold.mesh.voter.grant_handlers import GrantHandlers
+from meshfold.mesh.voter.issuer_renewal import IssuerRenewal
 from meshfold.mesh.voter.key_handlers import KeyHandlers
 from meshfold.mesh.voter.login_revoker import LoginRevoker
 from meshfold.mesh.voter.member_handlers import MemberHandlers
+from meshfold.mesh.voter.restores import Restores
+from meshfold.mesh.voter.rule_grants import RuleGrants
+from meshfold.mesh.voter.rule_handlers import RuleHandlers
 from meshfold.mesh.voter.voter_changes import VoterChanges
 from meshfold.security import PolicyRecord
 
@@ -47,6 +53,8 @@ FOLDER_S: Final = 5.0
 EXPECTED_S: Final = 1.0
 #: Seconds between two searches for grants that have expired.
 EXPIRY_S: Final = 1.0
+#: Seconds between two searches for grants that can be deleted.
+FORGET_S: Final = 600.0
 
 
 class VoterParts(NamedTuple):
@@ -86,23 +94,25 @@ class VoterServices:
         scope.defer(control.leave)
         #: for the services that need keys
         self._keyed_scope = scope.child("with keys")
-        #: the certificate of this voter's issuer that was last published
-        self._announced = b""
-        #: when this voter's issuer expires, and when the first fleet is left without a token; ms since 1970
+        #: when the term of the issuers ends, and when the first fleet is left without a token; ms since 1970
         self.expires_ms: dict[str, int] = {}
-        self.store = StoreHandlers(me, trust, connection, records, responder, control.log)
-        leader = LeaderHandlers(responder, control.policy_store)
+        self.store = StoreHandlers(me, trust, connection, records, responder, control.log, control.rules)
+        leader = LeaderHandlers(responder, control)
         self.expected = ExpectedMembers(me, trust, control)
+        self.restores = Restores(me, trust, sealing.opener.starts, records.audit, control)
         self.contacts = ContactHandlers(
             me, trust, sealing.opener, responder, parts.bridges, control.members, self.expected, clock_check
         )
         grants = GrantHandlers(me, trust, sealing.opener, requester, responder, leader, control)
         MemberHandlers(me, trust, leader, control, grants.revoking)
+        self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
+        RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)
         leader.serve(SITE_VOUCH, lambda sender, query: self._sites(control).vouch(sender, query))
         leader.serve(SITE_OPEN, lambda sender, query: self._sites(control).open(sender, query))
         self.keys = KeyHandlers(
-            me, trust, sealing.opener, records.problems, requester, leader, control, policy_sync, clock_check
+            me, trust, sealing.opener, requester, leader, control, policy_sync, clock_check
         )
+        EarlierKeyHandlers(me, trust.book, records.audit, scope, leader, control)
         self.admissions = Admissions(
             me, trust, connection, records.refusals, parts.voter_client, leader, control, grants
         )
@@ -133,7 +143,13 @@ class VoterServices:
         scope.defer(self._stop_answering_itself)
         scope.defer(self._record_last_members)
         scope.every("change of voters", LEAD_S, self._follow_leader, quiet=TRANSIENT)
+        known = parts.trust.known_voters
+        renewal = IssuerRenewal(
+            parts.me, known, parts.policy_sync.voter_list, self.control.log, parts.clock_check
+        )
+        scope.every("renewing the issuers", LEAD_S, renewal.renew_if_due, quiet=TRANSIENT)
         scope.every("former issuers", FOLDER_S, self._issuers.revoke_due, quiet=TRANSIENT)
+        scope.every("restored members", EXPECTED_S, self.restores.record, quiet=TRANSIENT)
         scope.every("expected members", EXPECTED_S, self.expected.record, quiet=TRANSIENT)
 
     async def start(self) -> None:
@@ -147,8 +163,18 @@ class VoterServices:
         self.keys.start(self._keyed_scope)
         self.login_revoker.start(self._keyed_scope)
         scope.every("expired grants", EXPIRY_S, self.grant_expiry.end_expired, quiet=TRANSIENT)
+        forget = partial(forget_ended_grants, self._parts.me.clock, self.control, self._parts.clock_check)
+        scope.every("ended grants", FORGET_S, forget, quiet=TRANSIENT)
+        scope.every(
+            "following the rules",
+            EXPIRY_S,
+            self._rule_grants.follow,
+            problem="the grants do not follow the rules",
+            quiet=TRANSIENT,
+        )
         scope.every("consumers", EXPIRY_S, self.store.consumer_check.run_if_due, quiet=TRANSIENT)
-        scope.every("issuer", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
+        BackupSchedule(self._parts.me, self._parts.trust).start(scope)
+        scope.every("join tokens", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
         await self.admissions.server.start(self._keyed_scope)
 
     def _stop_answering_itself(self) -> None:
@@ -173,16 +199,10 @@ class VoterServices:
         await self._changes.finish()
 
     async def _follow_folder(self) -> None:
-        """Tell the mesh what commands have changed in the authority's folder: a renewed issuer, and tokens."""
+        """Tell the mesh of the tokens that commands have made or withdrawn in the authority's folder."""
         control = self.control
         admissions = self.admissions
-        await asyncio.to_thread(control.authority.reload_issuer)
-        certificate = control.authority.issuer.certificate.raw
-        if certificate != self._announced:
-            self._parts.trust.known_voters.take(VoterState(certificates=(certificate,)))
-            await self._parts.policy_sync.voter_list.publish()
-            self._announced = certificate
-        self.expires_ms = {"issuer": control.authority.issuer.certificate.not_after_ms}
+        self.expires_ms = {"issuer": self._parts.trust.known_voters.term_ends_ms}
         if (until_ms := admissions.invites.fleets_until_ms(self._parts.me.clock.now_ms())) is not None:
             self.expires_ms["join_token"] = until_ms
         await admissions.upload_all()

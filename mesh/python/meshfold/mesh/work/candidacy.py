@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -14,6 +13,7 @@ from meshfold.consensus import Candidate, Lease
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged, TooLarge
+from meshfold.core.logs import get_logger
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import InputProgress, TaskProgress
@@ -33,7 +33,7 @@ from meshfold.security import Keyring
 
 __all__ = ("Candidacy", "may_pass")
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 #: Seconds without campaigning after an error, in which another node can win.
 RETRY_S: Final = 1.0

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from meshfold.core import Graph, JoinInput, Route
+from meshfold.core.durations import EventDuration
 from meshfold.core.operators.expressions import Expr
 from meshfold.core.shapes.join_plan import JoinExplanation, JoinPlan
 from meshfold.mesh.work.operators_task import OperatorWiring
@@ -25,7 +26,7 @@ class MeshJoinPlan:
         name: str,
         left: JoinInput,
         right: JoinInput,
-        within: int | None,
+        within: EventDuration | None,
         partitions: int,
         state_bytes: int,
         start: Callable[[Sequence[TaskSpec]], Work],

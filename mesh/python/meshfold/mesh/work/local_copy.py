@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from functools import partial
 from typing import Any, Final
 
@@ -13,6 +12,7 @@ from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, GrantDenied
+from meshfold.core.logs import get_logger
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store import DurableLog, Sections
 from meshfold.mesh.store.entry import EntryHeader, pack, unpack
@@ -29,7 +29,7 @@ RETRY_S: Final = 1.0
 #: Bytes of a record in one frame.
 PART_BYTES: Final = 512 * 1024
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class LocalCopy:
@@ -70,7 +70,10 @@ class LocalCopy:
     async def _open(self, row: Row) -> JournalRecord:
         route = self._journal
         writer = self._me.identity
-        parts = [await self._log.open(route, route.addr, frame, writer) for frame in unpack(row.frames)]
+        parts = [
+            await self._log.opener.open_bound(route, route.addr, frame, writer)
+            for frame in unpack(row.frames)
+        ]
         return msgspec.msgpack.decode(
             b"".join(part.payload or b"" for part in parts if part), type=JournalRecord
         )

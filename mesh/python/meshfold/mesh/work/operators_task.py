@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -19,6 +18,7 @@ from meshfold._native import (
 from meshfold.core import Event, Graph, ManualClock, Route
 from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
+from meshfold.core.logs import get_logger
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.dead_letters import dead_bytes_within
 from meshfold.mesh.work.packed import convert_event, described, split_described
@@ -27,7 +27,7 @@ from meshfold.mesh.work.task import Clearing, Task, TaskContext, TaskSpec
 
 __all__ = ("Build", "OperatorWiring", "OperatorsTask", "singleton_spec")
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 #: Installs operators in a graph.
 Build = Callable[[Graph], object]

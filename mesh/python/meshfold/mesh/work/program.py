@@ -8,7 +8,6 @@ Invariants
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
@@ -17,11 +16,12 @@ import msgspec
 from meshfold._native import wall_ns
 from meshfold.core import Graph
 from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
+from meshfold.core.logs import get_logger
 from meshfold.core.operators.graph_state import capture_state, named_operators, restore_state
 
 __all__ = ("SavedOperators",)
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 KEPT_NS: Final = 30 * 86_400 * 10**9
 _OPERATOR: Final = "operator "

@@ -11,7 +11,6 @@ keep their dead letters and the numbers of their outputs.
 from __future__ import annotations
 
 import json
-import logging
 import struct
 import zlib
 from collections import deque
@@ -25,6 +24,7 @@ from meshfold._native import pack_events, partition_events, plain_scalar, unpack
 from meshfold.core import Event, Route, Schema
 from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
+from meshfold.core.logs import get_logger
 from meshfold.core.operators.expressions import Expr
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.dead_letters import dead_bytes_within
@@ -45,7 +45,7 @@ from meshfold.mesh.work.task import (
 
 __all__ = ("Key", "partitioned_specs")
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 #: How the key of an event is found: by an expression, by a function of the value, or None for `event.key`.
 Key = Expr | Callable[[Any], str | int] | None

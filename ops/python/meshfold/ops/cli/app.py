@@ -9,11 +9,13 @@ from typing import Any
 
 import typer
 from meshfold.core.errors import ConfigError, MeshfoldError
+from meshfold.core.logs import printable_traceback
 from meshfold.core.model.registry import ExitCode
 from meshfold.ops.cli import (
     backup,
     control,
     doctor,
+    expiry,
     grants,
     keys,
     leader,
@@ -28,6 +30,7 @@ from meshfold.ops.cli import (
     readers,
     recover,
     routes,
+    rules,
     service,
     status,
     store,
@@ -47,7 +50,6 @@ from meshfold.ops.cli.support import (
     drop_unwritable_output,
     emit,
     exit_code_of,
-    printable,
     put,
     say,
     standard_streams,
@@ -84,8 +86,10 @@ app.add_typer(packs.app, name="pack")
 app.add_typer(members.app)
 app.add_typer(members.node_app, name="node")
 app.command()(completion)
-for command in (nodes.ls, nodes.retire, nodes.rm, nodes.decide):
+for command in (nodes.ls, nodes.approve, nodes.retire, nodes.rm, nodes.decide):
     members.node_app.command()(command)
+for command in (rules.plan, rules.apply, rules.export):
+    app.command()(command)
 app.command()(leader.leader)
 app.command()(recover.recover)
 app.command()(backup.backup)
@@ -100,6 +104,7 @@ app.command()(query.query)
 app.command()(up.up)
 app.command()(why.why)
 app.command()(doctor.doctor)
+app.command()(expiry.expiry)
 
 
 @app.command()
@@ -137,6 +142,7 @@ def schema() -> None:
 def run() -> None:
     """Run the command line of this process, and exit with its code."""
     standard_streams()
+    sys.excepthook = lambda kind, error, traceback: _say_lines(printable_traceback(error))
     prepare()
     try:
         sys.exit(run_command(sys.argv[1:]))
@@ -160,10 +166,10 @@ def run_command(words: Sequence[str]) -> int:
     try:
         code = command_tree()(list(words), standalone_mode=False)
     except MeshfoldError as error:
-        say(f"meshfold: {printable(_one_line(error))}")
+        say(f"meshfold: {_one_line(error)}")
         return exit_code_of(error)
     except UsageProblem as error:
-        say(f"meshfold: {error.format_message()}" if words else error.format_message())
+        _say_lines(f"meshfold: {error.format_message()}" if words else error.format_message())
         return ExitCode.UNUSABLE_INPUT
     except OSError as error:
         # Errors that no command handles, such as a full disk.
@@ -171,6 +177,11 @@ def run_command(words: Sequence[str]) -> int:
         say(f"meshfold: {error.strerror or error}{where}; nothing more was done")
         return ExitCode.UNUSABLE_INPUT
     return code if isinstance(code, int) else 0
+
+
+def _say_lines(text: str) -> None:
+    for line in text.split("\n"):
+        say(line)
 
 
 def _one_line(error: object) -> str:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import asdict
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
 
@@ -21,18 +23,18 @@ File = Annotated[Path, typer.Argument(help="the file of the backup")]
 def backup(
     file: File,
     folder: Annotated[Path, typer.Option("--dir", help="the state folder of a voter")],
-    passphrase_file: PassphraseFile = None,
-    key_file: KeyFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Save the keys and the control log of a voter in an encrypted file. The voter may run.
+    """Save the keys and the control log of a voter in a file that only the root key opens. The voter may run.
 
-    Example: meshfold backup mesh.backup --dir ./mesh --key-file ./root.key
+    Each voter also does this by itself, into the folder `backups` of its state folder.
+
+    Example: meshfold backup mesh.backup --dir ./mesh
     """
-    from meshfold.ops.deploy.backup import create_backup
+    from meshfold.mesh.member.enrolment.backup_file import create_backup
 
     with as_config_error("create the backup"):
-        data = create_backup(folder, root_lock(passphrase_file, key_file, new=False))
+        data = create_backup(folder, time.time_ns() // 1_000_000)
         write_private(file, data)
     emit(
         {"file": str(file), "bytes": len(data)},
@@ -56,17 +58,20 @@ def restore(
 
     Example: meshfold restore mesh.backup --dir ./mesh --key-file ./root.key --yes
     """
+    from meshfold.mesh.member.enrolment.backup_file import BACKUP_BYTES_MAX, open_backup
     from meshfold.mesh.voter.rebuild import MAY_BE_LOST
-    from meshfold.ops.deploy.backup import BACKUP_BYTES_MAX, restore_backup
+    from meshfold.ops.deploy.backup import restore_backup
 
     data = read_named(file, BACKUP_BYTES_MAX, "FILE")
     lock = root_lock(passphrase_file, key_file, new=False)
+    saved = open_backup(data, lock, str(file))
+    created = f"{datetime.fromtimestamp(saved.created_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
     with as_config_error("restore the backup"):
-        rebuilt, created = restore_backup(
-            data, folder.absolute(), lock, newer_policy=read_policy(policy), dry_run=not yes
+        rebuilt = restore_backup(
+            saved, folder.absolute(), lock, newer_policy=read_policy(policy), dry_run=not yes
         )
     lines = [
-        f"the backup was made at {created or 'an unknown time'}",
+        f"the backup was made at {created}, and signed by a voter of this root key",
         f"it has the voter {rebuilt.voter}, and the control log up to entry {rebuilt.last_index}",
         *(f"restoring it retires the voter {name}" for name in rebuilt.retired),
         "what was decided after the backup is lost:",

@@ -6,7 +6,6 @@ import os
 import shutil
 import socket
 import tempfile
-import time
 from collections.abc import Mapping
 from dataclasses import replace
 from urllib.parse import urlsplit
@@ -20,7 +19,6 @@ from meshfold.ops.cli.mesh_checks import (
     clock_check,
     fence_check,
     inspect_mesh,
-    issuer_check,
     login_check,
     plaintext_check,
     server_check,
@@ -70,9 +68,6 @@ def run_checks(call: Invocation, monitor: str | None = None) -> list[CheckResult
     checks += problem_checks(state.problems, state.reports, state.voters)
     checks += [server_check(state), store_check(state), fence_check(state), login_check(state)]
     checks += [clock_check(state), plaintext_check(state)]
-    issuer = issuer_check(state.authority_dir, time.time_ns() // 1_000_000)
-    if issuer is not None:
-        checks.append(issuer)
     return checks
 
 

@@ -31,12 +31,16 @@ from meshfold.ops.lookup.grants import revoke_grant
 if TYPE_CHECKING:
     from meshfold.mesh import Node
     from meshfold.mesh.member.context import Context
-    from meshfold.security import Caveat, PolicyRecord
+    from meshfold.security import Capability, Caveat, PolicyRecord
 
 __all__ = (
     "app",
+    "grant_line",
     "revoke_grant",
 )
+
+#: The longest time of a temporary grant: ten years.
+TEMPORARY_S_MAX = 3660 * 86_400.0
 
 app = typer.Typer(no_args_is_help=True, help="Capability grants.")
 RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six tokens")]
@@ -49,7 +53,7 @@ Pattern = Annotated[
 NodeName = Annotated[str, typer.Argument(help="name of a member")]
 Caveats = Annotated[
     list[str] | None,
-    typer.Option("--caveat", help="events/s=N, bytes/s=N, open-bytes=N, epochs=A..B, since-ms=N"),
+    typer.Option("--caveat", help="events/s=N, bytes/s=N, open-bytes=N, since-ms=N"),
 ]
 Actions = Annotated[list[str], typer.Option("--action", help="META_READ, PAYLOAD_OPEN, OWN, LEAD, ...")]
 
@@ -63,14 +67,18 @@ def ls(call: Invocation) -> None:
     """
 
     listing = call.run(lambda node: node.query(GRANT_LIST, NOTHING))
-    call.emit(listing, lambda listing: [_grant_line(grant) for grant in listing.grants])
+    call.emit(listing, lambda listing: [grant_line(grant) for grant in listing.grants])
 
 
-def _grant_line(grant: GrantRow) -> str:
+def grant_line(grant: GrantRow) -> str:
+    """Describe a grant in one line."""
+    from meshfold.mesh.rules.verbs import spell
+
     first, *others = grant.capabilities
     more = f" and {len(others)} more" if others else ""
-    state = " REVOKED" if grant.revoked else f", {_until(grant.not_after_ms)}"
-    return f"{grant.id[:16]} {grant.subject:<12} {first.actions} on {first.pattern}{more}{state}"
+    end = "renewed" if grant.ends_ms is None else _until(grant.ends_ms)
+    state = " REVOKED" if grant.revoked else f", {grant.source}, {end}"
+    return f"{grant.id[:16]} {grant.subject:<12} {first.actions} on {spell(first.pattern)}{more}{state}"
 
 
 def _until(end_ms: int) -> str:
@@ -94,6 +102,8 @@ def pattern_of(text: str, actions: Action) -> str:
     :raises ConfigError: if LEAD is combined with actions on routes
     :raises WiringError: if the text is neither a route nor a prefix
     """
+    if text.count("/") == 2 and not text.endswith(">") and actions & ~Action.DELEGATE == Action.WRITE_REQUEST:
+        return replace(Address.parse(text), plane="write", variant="request").text
     if text.endswith("/>"):
         tokens = text[:-2].split("/")
         if len(tokens) > 2:
@@ -102,7 +112,8 @@ def pattern_of(text: str, actions: Action) -> str:
             )
         for token in tokens:
             unescape_token(token)
-        return ".".join(("read", "logical", *tokens, ">"))
+        plane = "write" if actions & ~Action.DELEGATE == Action.WRITE_REQUEST else "read"
+        return ".".join((plane, "logical", *tokens, ">"))
     if text.endswith(">"):
         return text
     if not actions & Action.LEAD:
@@ -118,13 +129,30 @@ def pattern_of(text: str, actions: Action) -> str:
     return election_address(text).text
 
 
+def _rights(target: str, names: list[str]) -> tuple[Capability, ...]:
+    """Return what one verb of the rules allows, or what some actions do."""
+    from meshfold.mesh.rules.verbs import VERBS, capabilities_of
+    from meshfold.security import Capability
+
+    for verb in VERBS:
+        if names == [verb]:
+            return capabilities_of(verb, target)
+    actions = _action(names)
+    return (Capability(actions, pattern_of(target, actions)),)
+
+
 @app.command()
 @on_mesh
 def issue(
     call: Invocation,
     node_name: NodeName,
     pattern: Pattern,
-    action: Actions,
+    action: Annotated[
+        list[str],
+        typer.Option(
+            "--action", help="one verb of the rules, such as reads or calls; or actions, such as META_READ"
+        ),
+    ],
     for_: Annotated[str, typer.Option("--for", help="how long it holds")] = "1d",
     fresh: Annotated[
         bool,
@@ -137,18 +165,19 @@ def issue(
     ] = 0,
     caveat: Caveats = None,
 ) -> None:
-    """Sign a grant and note it in the control log; its holder has it at once if it runs, else from its next start.
+    """Give a node temporary access. It has it at once if it runs, else from its next start. Lasting rights belong in the rules.
 
-    Example: meshfold grant issue outsider edge/host/cpu --action META_READ --action PAYLOAD_OPEN
+    Example: meshfold grant issue outsider edge/host/cpu --action reads --for 2h
     """
     from meshfold.mesh.member.enrolment import AuthorityFolder
     from meshfold.ops.cli.issuer_context import issuing_context
     from meshfold.security import Capability, Caveat, CaveatKind
 
-    actions = _action(action) | (Action.DELEGATE if delegate else Action(0))
+    passing_on = Action.DELEGATE if delegate else Action(0)
     caveats = parse_caveats(caveat or [])
-    seconds = parse_duration(for_, "--for")
-    text = pattern_of(pattern, actions)
+    seconds = parse_duration(for_, "--for", most_s=TEMPORARY_S_MAX)
+    rights = _rights(pattern, action)
+    text = rights[0].pattern
     chosen = issuing_context(call.context)
     assert chosen.authority_dir is not None
     issuer = AuthorityFolder.open(chosen.authority_dir).issuer
@@ -156,21 +185,22 @@ def issue(
 
     async def work(node: Node) -> GrantIssued:
         now_ms = node.admin.now_ms()
+        until_ms = now_ms + int(seconds * 1000)
         limits = caveats
         if fresh:
             others = (limit for limit in caveats if limit.kind is not CaveatKind.SINCE_MS)
             limits = (*others, Caveat(CaveatKind.SINCE_MS, (now_ms,)))
         grant = issuer.issue_grant(
             await key_of(node, chosen, node_name),
-            (Capability(actions, text, limits),),
-            not_after_ms=now_ms + int(seconds * 1000),
+            [Capability(right.actions | passing_on, right.pattern, limits) for right in rights],
+            not_after_ms=until_ms,
             policy_epoch=node.admin.policy.policy_epoch,
             depth_left=delegate,
         )
         before = epochs_of(node.admin.policy, text)
 
         def done(issued: GrantIssued, policy: PolicyRecord) -> bool:
-            meant = issued.id == grant.hash.hex() and issued.not_after_ms == grant.not_after_ms
+            meant = issued.id == grant.hash.hex() and issued.not_after_ms == until_ms
             return meant and (not fresh or epochs_of(policy, text) > before)
 
         return await node.admin.change_policy(GRANT_ISSUE, IssueGrant(grant.raw, fresh), done)
@@ -180,7 +210,7 @@ def issue(
         return [
             f"grant {issued.id}",
             *(f"it opens {opens.pattern} {since(opens.since_ms)}{newest}" for opens in issued.opens),
-            f"it is valid {_until(issued.not_after_ms)}, and is not renewed (--for sets the time)",
+            f"it is valid {_until(issued.not_after_ms)} (--for sets the time)",
         ]
 
     call.emit(call.run(work), lines)
@@ -216,7 +246,6 @@ def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
     kinds = {
         "events/s": CaveatKind.EVENTS_PER_S,
         "bytes/s": CaveatKind.BYTES_PER_S,
-        "epochs": CaveatKind.EPOCHS,
         "open-bytes": CaveatKind.OPEN_BYTES,
         "since-ms": CaveatKind.SINCE_MS,
     }
@@ -224,16 +253,12 @@ def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
     for text in texts:
         name, _, value = text.partition("=")
         try:
-            kind = kinds[name]
-            values = tuple(
-                int(number) for number in (value.split("..") if kind is CaveatKind.EPOCHS else [value])
-            )
-            caveats.append(Caveat(kind, values))
+            caveats.append(Caveat(kinds[name], (int(value),)))
             encode_caveats((caveats[-1],))
         except (KeyError, ValueError, FrameRejected):
             raise ConfigError(
                 f"{text!r} is not a caveat",
-                fix="events/s=N, bytes/s=N, open-bytes=N or epochs=A..B",
+                fix="events/s=N, bytes/s=N, open-bytes=N or since-ms=N",
                 item="--caveat",
             ) from None
     ordered = tuple(sorted(caveats, key=lambda caveat: caveat.kind))

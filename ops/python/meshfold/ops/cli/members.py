@@ -1,4 +1,4 @@
-"""`meshfold init`, `renew`, `invite`, `join` and `node run`: create a mesh, add nodes and run them."""
+"""`meshfold init`, `invite`, `join` and `node run`: create a mesh, add nodes and run them."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from meshfold.mesh import Node
     from meshfold.mesh.member.context import Context
     from meshfold.mesh.member.enrolment import RootLock
+    from meshfold.mesh.member.enrolment.init_mesh import NewMesh
     from meshfold.mesh.member.enrolment.invites import Invites
 
 __all__ = ("app", "node_app")
@@ -71,6 +72,17 @@ KeyFile = Annotated[
     Path | None,
     typer.Option("--key-file", help="32-byte key file instead of a passphrase; made if it is not there"),
 ]
+Grace = Annotated[
+    str | None,
+    typer.Option(
+        "--grace",
+        help="how long routes work without a voter, and a revoked reader may read from a producer that hears none; default: 1h",
+    ),
+]
+IsOpen = Annotated[
+    bool,
+    typer.Option("--open", help="for development: every node may read everything and lead every election"),
+]
 
 
 @app.command()
@@ -89,16 +101,9 @@ def init(
     server_config: Annotated[
         Path | None, typer.Option("--server-config", help="where the server's configuration goes instead")
     ] = None,
-    if_missing: Annotated[
-        bool, typer.Option("--if-missing", help="take the mesh that is there; renew its issuer if it is due")
-    ] = False,
-    grace: Annotated[
-        str | None,
-        typer.Option(
-            "--grace",
-            help="how long routes work without a voter, and a revoked reader may read from a producer that hears none; default: 1h",
-        ),
-    ] = None,
+    if_missing: Annotated[bool, typer.Option("--if-missing", help="take the mesh that is there")] = False,
+    grace: Grace = None,
+    is_open: IsOpen = False,
     as_json: AsJson = False,
 ) -> None:
     """Make a mesh: its sealed root, its issuer, its voters, and the configuration of a nats-server for it.
@@ -107,8 +112,9 @@ def init(
 
     Example: meshfold init --dir ./mesh --key-file ./root.key --nats nats://broker:4222
     """
-    from meshfold.mesh.member.enrolment.init_mesh import SERVER_CONF, init_mesh
+    from meshfold.mesh.member.enrolment.init_mesh import init_mesh
     from meshfold.mesh.member.grace import check_grace
+    from meshfold.ops.deploy.systemd import write_cluster_config
 
     lock = root_lock(passphrase_file, key_file, new=True)
     made = init_mesh(
@@ -119,59 +125,48 @@ def init(
         url=nats,
         server_config=server_config,
         if_missing=if_missing,
+        is_open=is_open,
         grace_ms=None if grace is None else check_grace(parse_duration(grace, "--grace")),
     )
+    with as_config_error("write the configuration of the servers"):
+        cluster_config = write_cluster_config(made)
+    _show_new_mesh(made, cluster_config, server_config, is_open=is_open, as_json=as_json)
+
+
+def _show_new_mesh(
+    made: NewMesh, cluster_config: Path | None, server_config: Path | None, *, is_open: bool, as_json: bool
+) -> None:
+    from meshfold.mesh.member.enrolment.init_mesh import SERVER_CONF
+
     folder = made.context.state_dir
     document = {
-        "mesh": mesh,
+        "mesh": made.context.mesh,
         "node": made.voters[0].name,
         "id": made.voters[0].tag.hex(),
         "voters": [{"name": made_voter.name, "id": made_voter.tag.hex()} for made_voter in made.voters],
         "carry": [str(path) for path in made.voter_folders],
         "fingerprint": made.fingerprint,
         "dir": str(folder),
-        "server_config": str(server_config or folder / SERVER_CONF),
+        "server_config": str(cluster_config or server_config or folder / SERVER_CONF),
     }
     emit(
         document,
         as_json=as_json,
         lines=lambda shown: [
-            f"mesh {mesh} in {folder}; authority {made.fingerprint[:16]}",
+            f"mesh {made.context.mesh} in {folder}; authority {made.fingerprint[:16]}",
             f"start a server:  nats-server -c {shown['server_config']}"
-            if "," not in (nats or "")
-            else f"configure the servers: meshfold service nats-config --dir {folder} --out nats.conf",
+            if cluster_config is None
+            else f"on each server's host: meshfold service install --nats-config {cluster_config}",
             f"start the voter: meshfold node run --dir {folder}",
             *(
                 f"move {path} to the machine of that voter, and start it there: meshfold node run --dir FOLDER"
                 for path in made.voter_folders
             ),
+            "the mesh is open: every node may read everything and lead every election"
+            if is_open
+            else f"say who may do what: meshfold apply rules.toml --context {folder}/context.json",
             f"let a node in:   meshfold invite NAME --context {folder}/context.json",
         ],
-    )
-
-
-@app.command()
-def renew(
-    folder: Folder,
-    passphrase_file: PassphraseFile = None,
-    key_file: KeyFile = None,
-    as_json: AsJson = False,
-) -> None:
-    """Give a voter's issuer a new certificate of 90 days from the sealed root. Run it at each voter.
-
-    Example: meshfold renew --dir ./mesh --key-file ./root.key
-    """
-    from meshfold.mesh.base.folders import check_links
-    from meshfold.mesh.member.enrolment import AuthorityFolder
-
-    check_links(folder)
-    authority = AuthorityFolder.open(folder / "authority")
-    authority.renew(root_lock(passphrase_file, key_file, new=False), time.time_ns() // 1_000_000)
-    until_ms = authority.issuer.certificate.not_after_ms
-    emit(
-        {"not_after_ms": until_ms},
-        as_json=as_json,
-        lines=lambda shown: [f"the issuer's certificate holds until {time.ctime(until_ms / 1000)}"],
     )
 
 
@@ -182,12 +177,21 @@ def _check_invited(name: str | None, uses: int, *, operator: bool) -> str:
     """
     from meshfold.core import escape_token
     from meshfold.mesh.member.enrolment.init_mesh import NAME_CHARS_MAX
+    from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
+    from meshfold.mesh.protocol.site_names import LINK_PREFIX
     from meshfold.security.join import FLEET_SUFFIX_CHARS
 
     longest = NAME_CHARS_MAX - (FLEET_SUFFIX_CHARS + 1 if uses > 1 else 0)
     if not name or escape_token(name) != name or len(name) > longest:
         raise ConfigError(
             f"{name!r} cannot be a node's name", fix=f"use a-z, 0-9 and -, at most {longest}", item="NAME"
+        )
+    first = name if uses == 1 else f"{name}-"
+    if first == OPERATOR or first.startswith(LINK_PREFIX):
+        raise ConfigError(
+            f"the name {name!r} belongs to the mesh: commands run as {OPERATOR}, and links as {LINK_PREFIX}SITE",
+            fix="choose another name",
+            item="NAME",
         )
     if operator and uses > 1:
         raise ConfigError(
@@ -253,9 +257,6 @@ def invite(
     uses: Annotated[
         int, typer.Option("--uses", help="let in so many nodes, named NAME and a suffix of their own")
     ] = 1,
-    owner: Annotated[
-        list[str] | None, typer.Option("--owner", help="the node may also own the routes of this owner")
-    ] = None,
     nats: Annotated[
         str | None,
         typer.Option("--nats", envvar="MESHFOLD_INVITE_NATS", help="the server's URL for the new node"),
@@ -281,7 +282,8 @@ def invite(
 
     chosen = issuing_context(context)
     assert chosen.authority_dir is not None
-    invites = Invites(AuthorityFolder.open(chosen.authority_dir))
+    authority = AuthorityFolder.open(chosen.authority_dir)
+    invites = Invites(authority)
     now_ms = time.time_ns() // 1_000_000
     if list_ or withdraw is not None:
         _list_or_withdraw(chosen, invites, withdraw, now_ms, as_json=as_json)
@@ -291,12 +293,13 @@ def invite(
         mesh=chosen.mesh,
         name=wanted,
         roles=("operator",) if operator else ("node",),
-        capabilities=() if no_grants else capabilities_for(wanted, operator=operator),
+        capabilities=()
+        if no_grants
+        else capabilities_for(wanted, is_open=authority.is_open, operator=operator),
         url=_url_of(nats or chosen.url),
         expires_ms=now_ms + int(parse_duration(for_, "--for") * 1000),
         site=chosen.site,
         uses=uses,
-        owners=tuple(_check_invited(owned, 1, operator=False) for owned in owner or ()),
     )
     _ask_several(chosen, lambda node: node.query(INVITE_PUT, invites.offer(token.id)))
     document = {
@@ -392,7 +395,7 @@ def run(
         typer.Option(
             "--wait",
             metavar="SECONDS",
-            help="wait so long for a server that cannot be reached; default: until it is there",
+            help="how long a voter or a new node waits for its server; default: until it is there. Others start without it",
         ),
     ] = None,
 ) -> None:

@@ -9,11 +9,9 @@ import asyncio
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import median_low
 from typing import TYPE_CHECKING, Any, Final
 
-from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.base.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.protocol.findings import findings
 from meshfold.mesh.protocol.problem import Problem
@@ -31,7 +29,6 @@ __all__ = (
     "clock_check",
     "fence_check",
     "inspect_mesh",
-    "issuer_check",
     "login_check",
     "plaintext_check",
     "server_check",
@@ -57,7 +54,6 @@ class MeshState:
     asked_ms: tuple[int, int]
     #: the routes that are not encrypted
     plaintext: list[str]
-    authority_dir: Path | None
     #: weaknesses of this machine's login
     login_faults: tuple[str, ...]
     #: names of the voters
@@ -90,7 +86,6 @@ async def inspect_mesh(node: Node) -> MeshState:
         asked_ms=(begun_ms, ended_ms),
         clock_offsets=clock_offsets,
         plaintext=sorted({row.route for row in routes if row.secrecy == "none"}),
-        authority_dir=node.admin.context.authority_dir,
         login_faults=tuple(node.transport.login_faults),
         voters=inspector.voters,
     )
@@ -171,20 +166,3 @@ def clock_check(state: MeshState) -> CheckResult:
 def plaintext_check(state: MeshState) -> CheckResult:
     """List the routes that are declared as plaintext. They are allowed."""
     return check("plaintext", True, ", ".join(state.plaintext) or "no route")
-
-
-def issuer_check(authority_dir: Path | None, now_ms: int) -> CheckResult | None:
-    """Check the expiry of the issuer's certificate if this machine has the issuer."""
-    if authority_dir is None:
-        return None
-    from meshfold.mesh.member.enrolment import AuthorityFolder
-
-    fix = (
-        f"meshfold renew --dir {authority_dir.parent}, with the --key-file or the passphrase of the root key"
-    )
-    try:
-        authority = AuthorityFolder.open(authority_dir)
-    except MeshfoldError as error:
-        return check("keys", False, error.what, error.fix)
-    days = (authority.issuer.certificate.not_after_ms - now_ms) // 86_400_000
-    return check("keys", not authority.due(now_ms), f"the issuer's certificate holds for {days} days", fix)

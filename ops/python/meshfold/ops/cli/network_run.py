@@ -19,8 +19,9 @@ import msgspec
 from meshfold.core import Event
 from meshfold.core.actors import Network
 from meshfold.core.errors import EffectDenied
+from meshfold.core.logs import printable
 from meshfold.ops.cli.options import Invocation
-from meshfold.ops.cli.support import printable, put, say
+from meshfold.ops.cli.support import put, say
 from meshfold.ops.packs import Packs
 
 __all__ = ("joined", "naming_options", "serve")
@@ -128,7 +129,7 @@ class _Output:
         for event in islice(self._net.events(0), REPORTS_MAX):
             self.stuck |= event.kind == "stopped" and bool(event.actor or event.error)
             who = ".".join(filter(None, (event.actor, event.port))) or self._net.name
-            say(printable(f"{who} {event.kind}" + (f": {event.error}" if event.error else "")))
+            say(f"{who} {event.kind}" + (f": {event.error}" if event.error else ""))
 
 
 @contextlib.contextmanager

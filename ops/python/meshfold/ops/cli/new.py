@@ -22,7 +22,7 @@ def new_app(
     folder: Annotated[Path, typer.Argument(help="a new or empty folder")] = Path("app"),
     as_json: AsJson = False,
 ) -> None:
-    """Create a small application: two nodes, a schema, a window and tests.
+    """Create a small application: two nodes, a schema, a window, rules and tests.
 
     Example: meshfold new app kilns
     """

@@ -20,6 +20,7 @@ from meshfold.mesh.member.config.find_mesh import find_mesh
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.apps.app_version import find_app_version
 from meshfold.mesh.node.apps.runner import App, load_app, run_node
 from meshfold.mesh.protocol.report import Report
 from meshfold.ops.cli.support import configure_logs, say
@@ -41,6 +42,8 @@ def run_in_foreground(config: Path | None, options: dict[str, Any], wait_s: floa
     if settings.dir is None:
         raise ConfigError("a node needs a folder for its state", fix="name one with --dir", item="dir")
     app = _with_traceback(load_app(settings.app, settings.read))
+    # At once, because the app may be upgraded on the disk while this process waits for the mesh.
+    options = options | {"app_version": settings.app_version or find_app_version(settings.app or "")}
     # Process 1 of a container ignores signals without a handler. This one makes it stoppable while it joins and connects.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     asyncio.run(_run(config, options, settings, state_folder(Path(settings.dir)), app, wait_s))

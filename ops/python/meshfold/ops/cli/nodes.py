@@ -1,4 +1,4 @@
-"""`meshfold node ls`, `retire`, `rm` and `decide`: manage the members of a mesh."""
+"""`meshfold node ls`, `approve`, `retire`, `rm` and `decide`: manage the members of a mesh."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.members import (
+    MEMBER_APPROVE,
     MEMBER_LIST,
     MEMBER_REMOVE,
     MEMBER_RETIRE,
@@ -15,7 +16,7 @@ from meshfold.mesh.protocol.members import (
     ChooseCopy,
     RecordedMember,
     RecordedMembers,
-    RefusedCopy,
+    RefusedCopies,
     RetiredMember,
     WhichMember,
 )
@@ -24,7 +25,7 @@ from meshfold.ops.cli.options import Invocation, on_mesh
 if TYPE_CHECKING:
     from meshfold.security import PolicyRecord
 
-__all__ = ("decide", "ls", "retire", "rm")
+__all__ = ("approve", "decide", "ls", "retire", "rm")
 
 Which = Annotated[str, typer.Argument(help="a member's name, or its id or the beginning of it")]
 
@@ -32,6 +33,8 @@ Which = Annotated[str, typer.Argument(help="a member's name, or its id or the be
 def _state(row: RecordedMember) -> str:
     if row.retired:
         return "retired"
+    if row.dormant:
+        return "dormant"
     return "here" if row.alive else "away"
 
 
@@ -53,8 +56,20 @@ def ls(call: Invocation) -> None:
 
 
 @on_mesh
+def approve(call: Invocation, node: Which) -> None:
+    """Let a member come back that was away for longer than the `dormant_after` of its role.
+
+    Example: meshfold node approve edge-1
+    """
+    call.emit(
+        call.run(lambda asking: asking.query(MEMBER_APPROVE, WhichMember(node))),
+        lambda answer: [f"{answer.name} {answer.id} may come back"],
+    )
+
+
+@on_mesh
 def retire(call: Invocation, node: Which) -> None:
-    """End a membership: its grants and its key are revoked, the keys it had are replaced. There is no way back.
+    """End a membership: its grants, leases and consumers end, and the keys it had are replaced. There is no way back.
 
     Example: meshfold node retire edge-1
     """
@@ -67,7 +82,13 @@ def retire(call: Invocation, node: Which) -> None:
 
     call.emit(
         call.run(lambda asking: asking.admin.change_policy(MEMBER_RETIRE, WhichMember(node), done)),
-        lambda answer: [f"{answer.name} {answer.id} is retired; policy epoch {answer.policy_epoch}"],
+        lambda answer: [
+            f"{answer.name} {answer.id} is retired; policy epoch {answer.policy_epoch}",
+            *(
+                f"a token can admit it again; to end that: meshfold invite --withdraw {token[:16]}"
+                for token in answer.tokens
+            ),
+        ],
     )
 
 
@@ -86,20 +107,21 @@ def rm(call: Invocation, node: Which) -> None:
 @on_mesh
 def decide(
     call: Invocation,
-    node: Annotated[str, typer.Argument(help="name of the member of which two copies were seen")],
+    node: Annotated[str, typer.Argument(help="name of the member of which several copies were seen")],
     incarnation: Annotated[
         str, typer.Argument(help="the life that goes on: 16 hex digits, of `meshfold status --json`")
     ],
 ) -> None:
-    """Say which of two copies of a node goes on; the other is refused for good.
+    """Say which copy of a node goes on; the others are refused for good.
 
     Example: meshfold node decide edge-1 278cfb45d059129b
     """
 
-    def done(answer: RefusedCopy, policy: PolicyRecord) -> bool:
-        return answer.refused != incarnation and answer.refused in {life.hex() for _, life in policy.decided}
+    def done(answer: RefusedCopies, policy: PolicyRecord) -> bool:
+        decided = {life.hex() for _, life in policy.decided} - {incarnation}
+        return bool(answer.refused) and decided.issuperset(answer.refused)
 
     call.emit(
         call.run(lambda asking: asking.admin.change_policy(NODE_DECIDE, ChooseCopy(node, incarnation), done)),
-        lambda answer: [f"decided; {answer.refused} is refused; policy epoch {answer.policy_epoch}"],
+        lambda answer: [f"decided; refused: {', '.join(answer.refused)}; policy epoch {answer.policy_epoch}"],
     )

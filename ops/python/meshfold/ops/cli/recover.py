@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 from meshfold.core.errors import ConfigError
+from meshfold.core.formats import Format
 from meshfold.ops.cli.options import AsJson
 from meshfold.ops.cli.support import emit
 
@@ -41,6 +42,7 @@ def recover(
             fix="name the folder of the damaged log",
             item=str(folder),
         )
+    Format.CONTROL_LOG.check_folder(logs[0].resolve().parent)
     state, term = discard_damage(logs[0], recover_to)
     document = {"log": str(logs[0]), "term": term, "commit": state.applied, "keys": len(state.values)}
     lines = [

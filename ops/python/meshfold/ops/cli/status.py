@@ -32,6 +32,10 @@ class NodeLine(Record, frozen=True):
     pid: int
     rejected: dict[str, int]
     server: str
+    #: of Meshfold. These three are empty if they are not known
+    version: str = ""
+    app: str = ""
+    app_version: str = ""
 
 
 class Status(Record, frozen=True, kw_only=True):
@@ -74,7 +78,17 @@ async def status_of(node: Node) -> Status:
     return Status(
         mesh=node.admin.context.mesh,
         nodes=[
-            NodeLine(report.name, report.id, report.incarnation, report.pid, report.rejected, report.server)
+            NodeLine(
+                report.name,
+                report.id,
+                report.incarnation,
+                report.pid,
+                report.rejected,
+                report.server,
+                report.version,
+                report.app,
+                report.app_version,
+            )
             for report in reports.values()
         ],
         servers=len(node.admin.context.url.split(",")),
@@ -102,6 +116,7 @@ def _on_screen(state: Status) -> list[str]:
 
 def _lines(state: Status) -> list[str]:
     clustered = state.servers > 1 or len({node.server for node in state.nodes}) > 1
+    mixed = len({node.version for node in state.nodes}) > 1
     width = max([12, *(len(node.name) for node in state.nodes)])
     answering = {node.name for node in state.nodes}
     return [
@@ -109,6 +124,8 @@ def _lines(state: Status) -> list[str]:
         *(
             f"{node.name:<{width}} {node.id}  pid {node.pid}"
             + (f"  server {node.server[:24]}" if clustered else "")
+            + (f"  meshfold {node.version or 'unknown'}" if mixed else "")
+            + (f"  {node.app or 'app'} {node.app_version}" if node.app_version else "")
             for node in state.nodes
         ),
         *(_group(group, answering) for group in state.groups),

@@ -9,10 +9,11 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import TypeVar
 
 import msgspec
 from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked, MeshfoldError
+from meshfold.core.logs import escape_record, printable
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.base.durations import parse_duration
 
@@ -22,7 +23,6 @@ __all__ = (
     "emit",
     "exit_code_of",
     "parse_duration",
-    "printable",
     "put",
     "say",
     "standard_streams",
@@ -30,16 +30,6 @@ __all__ = (
 
 DocumentT = TypeVar("DocumentT")
 
-#: C0, DEL, C1, line and paragraph separators, and characters that change the direction of text.
-_CONTROLS: Final = (
-    *range(32),
-    *range(127, 160),
-    0x2028,
-    0x2029,
-    *range(0x202A, 0x202F),
-    *range(0x2066, 0x206A),
-)
-_ESCAPED: Final = {number: ascii(chr(number))[1:-1] for number in _CONTROLS}
 LEVELS = ("debug", "info", "warning", "error")
 FORMATS = ("text", "json")
 
@@ -60,9 +50,9 @@ def standard_streams() -> None:
 
 
 def say(text: str) -> None:
-    """Print a line on stderr. Ignore a closed terminal."""
+    """Print a line on stderr, with control characters escaped. Ignore a closed terminal."""
     with contextlib.suppress(OSError):
-        sys.stderr.write(text + "\n")
+        sys.stderr.write(printable(text) + "\n")
         sys.stderr.flush()
 
 
@@ -98,11 +88,6 @@ def _plain(value: object) -> object:
     return msgspec.to_builtins(value) if isinstance(value, msgspec.Struct) else str(value)
 
 
-def printable(line: str) -> str:
-    """Escape control characters. Text of other nodes could contain terminal commands."""
-    return line.translate(_ESCAPED)
-
-
 def exit_code_of(error: MeshfoldError) -> ExitCode:
     """Return the exit code of an error: 3 for a missing grant, 1 if a retry may help, 2 for unusable input."""
     if isinstance(error, (GrantDenied, GrantExpired, GrantRevoked)):
@@ -135,6 +120,8 @@ def configure_logs(level: str | None, form: str | None) -> None:
         if value is not None and value not in known:
             raise ConfigError(f"{option} {value!r} is unknown", fix=f"one of {', '.join(known)}", item=option)
     handler = logging.StreamHandler(sys.stderr)
+    # Also for the records of apps and libraries, which can quote other nodes too.
+    handler.addFilter(escape_record)
     text = logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     handler.setFormatter(_JsonLines() if form == "json" else text)
     logging.basicConfig(level=(level or "warning").upper(), handlers=[handler], force=True)

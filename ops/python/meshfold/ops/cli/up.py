@@ -44,7 +44,7 @@ def up(
     health_listen: HealthListen = None,
     with_ui: Annotated[bool, typer.Option("--ui", help="also serve the web console")] = False,
 ) -> None:
-    """Run a whole sealed mesh on this machine.
+    """Run a whole sealed mesh on this machine. It is open, for development: every node may read everything.
 
     Example: meshfold up --for 15s --json
     """

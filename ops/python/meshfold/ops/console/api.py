@@ -6,10 +6,12 @@ The session key travels in the Authorization header. A cookie would also be sent
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 from collections.abc import AsyncGenerator, Callable, Container
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 import msgspec
 from meshfold.core.errors import GrantDenied, MeshfoldError
@@ -18,10 +20,12 @@ from meshfold.ops.console.feeds import ACTIONS, Document, Feed
 from meshfold.ops.console.logins import Logins
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 __all__ = ("HEADERS", "Api")
 
@@ -56,7 +60,8 @@ class Api:
                 Route("/api/feeds/{name}", self._feed),
                 Route("/api/actions/{name}", self._act, methods=["POST"]),
                 Mount("/", StaticFiles(directory=STATIC, html=True)),
-            ]
+            ],
+            middleware=[Middleware(_OwnPagesOnly)],
         )
 
     async def _login(self, request: Request) -> Response:
@@ -85,6 +90,31 @@ class Api:
         except MeshfoldError as error:
             status = HTTPStatus.FORBIDDEN if isinstance(error, GrantDenied) else HTTPStatus.CONFLICT
             return JSONResponse({"error": str(error)}, status)
+
+
+class _OwnPagesOnly:
+    """Refuses requests that a page of another site has caused, also if the name of that site leads to this machine."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        headers = Request(scope).headers
+        own = f"http://{headers.get('host', '')}"
+        if _is_loopback(own) and headers.get("origin", own) == own:
+            await self._app(scope, receive, send)
+        else:
+            refusal = Response("Open the console at localhost or 127.0.0.1.", HTTPStatus.FORBIDDEN)
+            await refusal(scope, receive, send)
+
+
+def _is_loopback(url: str) -> bool:
+    """Any port counts, because a tunnel may have another one."""
+    try:
+        host = urlsplit(url).hostname or ""
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def _bearer(request: Request) -> str:

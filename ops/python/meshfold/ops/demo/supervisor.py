@@ -130,7 +130,9 @@ class Supervisor:
                 self._say(f"health on http://{self._health.address}/readyz?verbose")
             await self._demo.start()
             self._ready_s = round(time.monotonic() - begin, 2)
-            self._say(f"ready in {self._ready_s} s; Ctrl-C stops")
+            self._say(
+                f"ready in {self._ready_s} s; open for development: every node may read everything; Ctrl-C stops"
+            )
             async with Node.open("operator", context=self._demo.context.path) as operator:
                 self._operator = operator
                 async with self._beside(self._demo.context) if self._beside else contextlib.nullcontext():

@@ -20,6 +20,7 @@ from meshfold.core.actors.names import unknown
 from meshfold.core.actors.spec import NetworkTemplate
 from meshfold.core.errors import ConfigError, PackRefused, WiringError
 from meshfold.core.files import sync_path
+from meshfold.core.formats import Format
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.base.folders import is_trusted, user_folder
@@ -47,10 +48,12 @@ class Packs:
     :param folder: it is created by the first `load`
     :param trust: the public keys of the authors whose packs may be loaded and used
     :raises ConfigError: if a key is not valid
+    :raises NewerFormat: if a newer version has written the folder
     """
 
     def __init__(self, folder: str | Path, *, trust: Iterable[str] = ()) -> None:
         self.folder = Path(folder).absolute()
+        Format.PACKS_FOLDER.check_folder(self.folder)
         self.trust = frozenset(trust)
         #: the ids of the packs that `template` has used without a trusted signature
         self.used_unsigned: set[str] = set()
@@ -202,6 +205,7 @@ class Packs:
             lock = os.open(self.folder, os.O_RDONLY)
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX)
+                Format.PACKS_FOLDER.check_folder(self.folder)
                 shutil.rmtree(scratch, ignore_errors=True)
                 scratch.mkdir()
                 try:
@@ -218,6 +222,7 @@ class Packs:
 
     def _admit(self, pack: Pack, home: Path, scratch: Path) -> None:
         """Record why a pack may be used, then write it."""
+        Format.PACKS_FOLDER.mark_folder(self.folder)
         signers = ", ".join(sorted(self.trust.intersection(pack.signers)))
         because = f"signed by {signers}" if signers else "unsigned"
         self._record("pack_load", pack.id, f"{because}, digest {pack.digest}", scratch)

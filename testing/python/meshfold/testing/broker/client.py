@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import logging
 import os
 import time
 from collections.abc import Mapping
@@ -13,6 +12,7 @@ from functools import partial
 from typing import Final, cast
 
 import msgspec
+from meshfold.core.logs import get_logger
 from meshfold.testing.broker.accounts import Account, Accounts
 from meshfold.testing.broker.claims import Claims
 from meshfold.testing.broker.commands import CommandReader
@@ -33,7 +33,7 @@ FIRST_PING_S: Final = 2.0
 RESERVED_REPLIES: Final = (b"$JS.ACK.", b"_R_.", b"_GR_.")
 REFUSED: Final = "Authorization Violation"
 
-_log = logging.getLogger("meshfold.testing.broker")
+_log = get_logger("meshfold.testing.broker")
 
 
 @dataclass(slots=True)

@@ -7,12 +7,12 @@ stores and removes nothing, and publishers get no answer.
 from __future__ import annotations
 
 import itertools
-import logging
 import re
 import time
 from functools import partial
 from typing import Final
 
+from meshfold.core.logs import get_logger
 from meshfold.testing.broker.consumer import Consumer, ConsumerConfig
 from meshfold.testing.broker.refusals import ApiError, unsupported
 from meshfold.testing.broker.router import Packet, Router
@@ -27,7 +27,7 @@ CONSUMERS_MAX: Final = 1000
 #: The headers by which a publisher tells a real server to do more than store its message.
 _INSTRUCTION: Final = re.compile(rb"\r\n(Nats-(?:Expected-Last|Incr|Batch|Schedul|Stream-Source)[\w-]*):")
 
-_log = logging.getLogger("meshfold.testing.broker")
+_log = get_logger("meshfold.testing.broker")
 
 
 class OpenStream:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 
+from meshfold.core.logs import get_logger
 from meshfold.testing.broker.limits import BrokerLimits
 from meshfold.testing.broker.timers import Timer
 
 __all__ = ("Output", "WriteBatch")
 
-_log = logging.getLogger("meshfold.testing.broker")
+_log = get_logger("meshfold.testing.broker")
 
 
 class WriteBatch:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final
+
+from meshfold.core.logs import get_logger
 
 __all__ = ("ApiError", "ProtocolViolation", "unsupported")
 
 #: JetStream's code for a bad request.
 BAD_REQUEST: Final = 10003
 
-_log = logging.getLogger("meshfold.testing.broker")
+_log = get_logger("meshfold.testing.broker")
 
 
 class ProtocolViolation(Exception):

@@ -17,12 +17,12 @@ from meshfold.core.actors.catalog.program import (
     require,
 )
 from meshfold.core.actors.ports import CAPACITY_EVENTS
+from meshfold.core.durations import positive_ns
 from meshfold.core.operators.expressions import (
     expression,
     field,
     value,
 )
-from meshfold.core.operators.stage import nanoseconds
 
 __all__ = ()
 
@@ -44,7 +44,7 @@ def collect(count: Count = 10, seconds: Seconds | None = None) -> Program:
     a `list[bytes]`.
     """
     return Program(
-        "collect", {"count": count, "wait": seconds and nanoseconds(seconds, "seconds")}, gathers=True
+        "collect", {"count": count, "wait": seconds and positive_ns(seconds, "seconds")}, gathers=True
     )
 
 

@@ -17,12 +17,12 @@ from meshfold.core.actors.catalog.program import (
 )
 from meshfold.core.actors.names import unknown
 from meshfold.core.actors.ports import CAPACITY_EVENTS
+from meshfold.core.durations import positive_ns
 from meshfold.core.operators.expressions import (
     expression,
     field,
     value,
 )
-from meshfold.core.operators.stage import nanoseconds
 
 __all__ = ()
 
@@ -96,7 +96,7 @@ class State(msgspec.Struct, forbid_unknown_fields=True):
         )
         return {
             "on": {event: listed(choice) for event, choice in self.on.items()},
-            "after": [(nanoseconds(timeout.seconds, "after"), checked(timeout)) for timeout in timeouts],
+            "after": [(positive_ns(timeout.seconds, "after"), checked(timeout)) for timeout in timeouts],
             "always": listed(self.always),
             "entry": self.entry.compiled(),
             "exit": self.exit.compiled(),

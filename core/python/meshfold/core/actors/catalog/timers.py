@@ -8,7 +8,7 @@ from meshfold.core.actors.catalog.program import (
     Program,
 )
 from meshfold.core.actors.ports import CAPACITY_EVENTS
-from meshfold.core.operators.stage import nanoseconds
+from meshfold.core.durations import positive_ns
 
 __all__ = ()
 
@@ -16,7 +16,7 @@ __all__ = ()
 @native("in T", "out T", seconds=0.3)
 def delay(seconds: float = 1.0, capacity: Count = CAPACITY_EVENTS) -> Program:
     """Passes each event on `seconds` after it arrived, in order. While `capacity` events wait, producers wait."""
-    return Program("delay", {"wait": nanoseconds(seconds, "seconds") if seconds else 0}, window=capacity)
+    return Program("delay", {"wait": positive_ns(seconds, "seconds") if seconds else 0}, window=capacity)
 
 
 @native("", "out object", every=5)
@@ -26,7 +26,7 @@ def interval(every: Seconds, now: bool = True, most: Count | None = None) -> Pro
     If it is late, was stopped or had no credit, it emits once, and `missed` says how many times were left out. `count` begins
     with 1 and ends with `most`. `time` is in ns.
     """
-    return Program("interval", {"every": nanoseconds(every, "every"), "now": now, "most": most}, window=1)
+    return Program("interval", {"every": positive_ns(every, "every"), "now": now, "most": most}, window=1)
 
 
 @native("", "out object", schedule="30 6 * * mon-fri", zone="Europe/Berlin")

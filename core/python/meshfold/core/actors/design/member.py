@@ -17,9 +17,9 @@ from meshfold.core.actors.ports import PORTS_MAX, In, Out, check_wait
 from meshfold.core.actors.report import REPORT
 from meshfold.core.actors.spec import ActorSpec
 from meshfold.core.actors.state import Memory
+from meshfold.core.durations import positive_ns
 from meshfold.core.errors import WiringError
 from meshfold.core.model.failure_policy import DeadLetter, Policy, Restart, Skip, chain
-from meshfold.core.operators.stage import nanoseconds
 from meshfold.core.schema import Schema
 
 if TYPE_CHECKING:
@@ -249,7 +249,7 @@ def _check_run(name: str, member: Member, awaits: bool) -> None:
     )
     refuse(spec.parallel > 1 and run != "loop", "cannot have parallel ticks", "use run='loop', or workers=")
     if spec.deadline is not None:
-        nanoseconds(spec.deadline, "deadline")
+        positive_ns(spec.deadline, "deadline")
         refuse(
             run in ("inline", "native"),
             "cannot be interrupted at a deadline",

@@ -18,6 +18,7 @@ from meshfold.core.actors.runtime.initial import digest_of
 from meshfold.core.actors.runtime.installed import Host, InstalledActor, Saved
 from meshfold.core.actors.runtime.spool import Rows, Spool
 from meshfold.core.errors import MeshfoldError, StoreDamaged, WiringError
+from meshfold.core.formats import Format
 
 if TYPE_CHECKING:
     from meshfold.core.actors.design.member import Member
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Store",)
 
-_VERSION: Final = 1
 #: An actor is stored in parts of this size, because a value of a keyspace is limited.
 _PART_BYTES: Final = 4 << 20
 #: How often to look for changes that nobody announces, such as those of native actors, in seconds.
@@ -120,7 +120,8 @@ class Store:
         )
 
     def _decode(self, what: str, data: bytes, kind: Any) -> Any:
-        if data[:1] != bytes([_VERSION]):
+        Format.NETWORK_STORE.check(int.from_bytes(data[:1]), self._keys.path)
+        if data[:1] != bytes([Format.NETWORK_STORE.version]):
             raise self._damaged(what, "the format is unknown")
         try:
             return msgspec.msgpack.decode(data[1:], type=kind)
@@ -247,4 +248,4 @@ class Store:
 
 
 def _encode(*fields: object) -> bytes:
-    return bytes([_VERSION]) + msgspec.msgpack.encode(fields)
+    return bytes([Format.NETWORK_STORE.version]) + msgspec.msgpack.encode(fields)

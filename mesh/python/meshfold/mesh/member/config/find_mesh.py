@@ -64,7 +64,7 @@ def _is_nats_context(name: str, environ: Mapping[str, str]) -> bool:
 
 
 def with_settings(context: Context, settings: NodeSettings, environ: Mapping[str, str]) -> Context:
-    """Return the context with the server, login and TLS of the settings.
+    """Return the context with the server, login, TLS and app of the settings.
 
     :raises ConfigError: if a file cannot be used
     """
@@ -75,4 +75,6 @@ def with_settings(context: Context, settings: NodeSettings, environ: Mapping[str
         url=settings.nats or context.url,
         login=configured_login(settings, environ),
         tls=configured_tls(settings),
+        app=settings.app or "",
+        app_version=settings.app_version or "",
     )

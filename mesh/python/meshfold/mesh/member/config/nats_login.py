@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import ssl
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -15,7 +14,7 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import read_named, read_named_text
 from meshfold.mesh.base.folders import user_folder
 from meshfold.mesh.member.config.settings import NodeSettings
-from meshfold.mesh.transport import Login, tls_context
+from meshfold.mesh.transport import Login, TlsFiles
 
 __all__ = ("configured_login", "configured_tls", "nats_context", "nats_context_exists")
 
@@ -126,11 +125,11 @@ def configured_login(settings: NodeSettings, environ: Mapping[str, str] | None =
     return login
 
 
-def configured_tls(settings: NodeSettings) -> ssl.SSLContext | None:
-    """Return the TLS context of the settings, if they have one.
+def configured_tls(settings: NodeSettings) -> TlsFiles | None:
+    """Return the TLS files of the settings, if they name any.
 
     :raises ConfigError: if a file cannot be used
     """
     if settings.ca or settings.cert:
-        return tls_context(settings.ca, settings.cert, settings.key)
+        return TlsFiles(settings.ca, settings.cert, settings.key)
     return None

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import difflib
 import functools
-import logging
 import os
 import re
 import tomllib
@@ -22,6 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from meshfold.core.errors import ConfigError
+from meshfold.core.logs import get_logger
 from meshfold.mesh.base.files import read_named_text
 from meshfold.mesh.base.folders import is_trusted
 
@@ -50,7 +50,7 @@ _PATHS: Final = (
     "join_token_file",
 )
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -76,6 +76,8 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     join_token_file: str | None = None
     #: what runs on the node: `sampler`, `reader`, or `package.module:function` of your own
     app: str | None = None
+    #: the version of the app in `meshfold status`; none: that of its module or package
+    app_version: str | None = None
     #: routes that `reader` bridges in
     read: list[str] = msgspec.field(default_factory=list)
     #: address of health and metrics, such as `127.0.0.1:8080`; none: not served
@@ -121,6 +123,7 @@ _VARIABLES: Final = {
     "MESHFOLD_TOKEN_FILE": "token_file",
     "MESHFOLD_JOIN_TOKEN_FILE": "join_token_file",
     "MESHFOLD_APP": "app",
+    "MESHFOLD_APP_VERSION": "app_version",
     "MESHFOLD_READ": "read",
     "MESHFOLD_HTTP": "health_listen",
     "MESHFOLD_HEALTH_LISTEN": "health_listen",

@@ -3,8 +3,10 @@
 cluster          the mesh's id
 root.sealed      identity root, grant root, broker operator and account keys, sealed under a passphrase or key file
 broker.json      operator and account JWTs; public
+backup.pub       the key for which backups are encrypted, signed by the root
 revoked.json     logins that the broker refuses
 issuer/          keys of the online issuer, its certificate and delegation
+access           `open` if every node may read everything and lead every election, else `closed`
 invites/         one file for each join token
 grace            the grace period of a new mesh in ms, if it is not the default
 
@@ -19,6 +21,7 @@ import threading
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +29,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshfold.core.errors import ConfigError
+from meshfold.core.formats import Format
 from meshfold.mesh.base.files import as_config_error, write_private
 from meshfold.mesh.transport import Login
 from meshfold.mesh.transport.broker import (
@@ -36,12 +40,13 @@ from meshfold.mesh.transport.broker import (
     mint_user,
 )
 from meshfold.security import Authority, Issuer, seal_secret, unseal_secret
+from meshfold.security.backup import backup_key_record
 from meshfold.security.keys import destroy, load_secret, save_secret
 from meshfold.security.policy_record import GRACE_MS
+from meshfold.security.term import TERM_MS
 
 __all__ = ("AuthorityFolder", "RootLock")
 
-ISSUER_MS: Final = 90 * 86_400_000
 SECRET_BYTES: Final = 4 * 32
 #: The longest life of a login, except for those that can only ask for a new one.
 LOGIN_S_MAX: Final = 86_400
@@ -49,15 +54,20 @@ SYSTEM_LOGIN_S: Final = 60
 #: Keys of the issuer beside `account.key`, which signs users: one signs newer accounts, the other logs in to update them.
 OPERATOR_KEY: Final = "operator.key"
 SYSTEM_KEY: Final = "system.key"
+BACKUP_KEY: Final = "backup.pub"
 #: The fields of `BrokerAccounts` that `broker.json` has in hex.
 _HEX_FIELDS: Final = ("account_pub", "system_pub")
-#: Logins of retired nodes issued before this time are refused, which is all of them. Seconds since 1970.
+#: Logins of retired nodes issued until this time are refused, which is all of them. Seconds since 1970.
 FOR_GOOD_S: Final = 2**40
+#: So many retired nodes stay refused after their last login with an end. Earlier ones can reach the voters, who refuse them.
+RETIRED_KEPT: Final = 1024
 #: The files that a new voter gets: its own, and copies. The last one says that the folder is complete.
 _OWN: Final = ("identity.key", "grant.key", "enrol.key", "certificate", "delegation")
 _COPIED: Final = (
     "cluster",
+    "access",
     "broker.json",
+    BACKUP_KEY,
     "issuer/account.key",
     f"issuer/{OPERATOR_KEY}",
     f"issuer/{SYSTEM_KEY}",
@@ -99,7 +109,7 @@ class _Revoked(msgspec.Struct, forbid_unknown_fields=True):
     seen: list[str] = []
     #: login key in hex -> logins issued until this time, seconds since 1970, are refused
     logins: dict[str, int] = {}
-    #: login key of a retired node in hex -> when its last login ends. All its logins are refused.
+    #: login key of a retired node in hex -> when its last login with an end expires. All its logins are refused.
     retired: dict[str, int] = {}
 
 
@@ -122,10 +132,19 @@ class AuthorityFolder:
         """The mesh's id."""
         return self.issuer.cluster
 
+    @cached_property
+    def is_open(self) -> bool:
+        """Whether every node may read everything and lead every election, whatever the rules say. That is for development."""
+        path = self.path / "access"
+        return path.exists() and path.read_bytes() == b"open"
+
     @classmethod
-    def found(cls, path: Path, cluster: bytes, lock: RootLock, now_ms: int) -> AuthorityFolder:
+    def found(
+        cls, path: Path, cluster: bytes, lock: RootLock, now_ms: int, *, is_open: bool = False
+    ) -> AuthorityFolder:
         """Create the authority of a new mesh.
 
+        :param is_open: see `is_open`
         :raises ConfigError: if the folder holds one, or cannot be written
         """
         if (path / "root.sealed").exists():
@@ -143,8 +162,11 @@ class AuthorityFolder:
         accounts = BrokerAccounts.mint(
             operator, account, (signing_pub,), operator_signing=operator_signing, system_key=system
         )
-        issuer = Issuer.generate(authority, not_before_ms=now_ms, not_after_ms=now_ms + ISSUER_MS)
+        issuer = Issuer.generate(authority, not_before_ms=now_ms, not_after_ms=now_ms + TERM_MS)
+        Format.AUTHORITY_FOLDER.mark_folder(path)
         write_private(path / "cluster", cluster)
+        write_private(path / "access", b"open" if is_open else b"closed")
+        write_private(path / BACKUP_KEY, backup_key_record(authority))
         _write_broker(path, accounts)
         issuer.save(path / "issuer")
         save_secret(path / "issuer" / "account.key", signing)
@@ -163,6 +185,7 @@ class AuthorityFolder:
 
         :raises ConfigError: if it does not exist, cannot be read or is damaged
         """
+        Format.AUTHORITY_FOLDER.check_folder(path)
         issuer = Issuer.load(path / "issuer")
         try:
             fields = msgspec.json.decode((path / "broker.json").read_bytes(), type=dict[str, str])
@@ -176,7 +199,7 @@ class AuthorityFolder:
 
     def files_for_voter(self, root: Authority, now_ms: int) -> dict[str, bytes]:
         """Generate the issuer of another voter. Return the files of its folder, for `install`. They include private keys."""
-        issuer = self.issuer.sibling(root, not_before_ms=now_ms, not_after_ms=now_ms + ISSUER_MS)
+        issuer = self.issuer.sibling(root, not_before_ms=now_ms, not_after_ms=now_ms + TERM_MS)
         own = {f"issuer/{name}": content for name, content in issuer.files().items()}
         return own | {name: (self.path / name).read_bytes() for name in _COPIED}
 
@@ -189,6 +212,7 @@ class AuthorityFolder:
         """
         for folder in (path, path / "issuer", path / "invites"):
             folder.mkdir(exist_ok=True, mode=0o700)
+        Format.AUTHORITY_FOLDER.mark_folder(path)
         for name in (*(f"issuer/{own}" for own in _OWN), *_COPIED):
             write_private(path / name, files[name])
         return cls.open(path)
@@ -199,13 +223,6 @@ class AuthorityFolder:
         for secret in (path / "root.sealed", *path.glob("issuer/*.key")):
             destroy(secret)
         shutil.rmtree(path, ignore_errors=True)
-
-    def reload_issuer(self) -> None:
-        """Read the issuer again, which another process may have renewed.
-
-        :raises ConfigError: if it cannot be read
-        """
-        self.issuer = Issuer.load(self.path / "issuer")
 
     def first_grace_ms(self) -> int:
         """The grace period with which the mesh was created."""
@@ -245,26 +262,12 @@ class AuthorityFolder:
             raise ConfigError("the sealed root is of another format", item=str(self.path))
         return Authority.from_secret(self.cluster, secret)
 
-    def renew(self, lock: RootLock, now_ms: int) -> None:
-        """Issue a new certificate and delegation of 90 days to the online issuer.
-
-        :raises ConfigError: if the lock is the wrong one
-        """
-        self.issuer = self.issuer.renewed(
-            self.root(lock), not_before_ms=now_ms, not_after_ms=now_ms + ISSUER_MS
-        )
-        self.issuer.save_papers(self.path / "issuer")
-
-    def due(self, now_ms: int) -> bool:
-        """Whether the issuer should be renewed: less than a third of its time is left."""
-        return self.issuer.certificate.not_after_ms - now_ms < ISSUER_MS // 3
-
     def mint_login(
-        self, login_pub: bytes, *, name: str, permissions: Permissions, expires_s: int, narrow: bool = False
+        self, login_pub: bytes, *, name: str, permissions: Permissions, expires_s: int | None
     ) -> str:
         """Sign a login for the broker. The broker refuses it if the node was retired.
 
-        :param narrow: the login can only ask the voters for a new one, so it stays valid when grants are revoked
+        :param expires_s: None for a login that can only ask the voters for a new one. It ends only when the node is retired
         """
         self._read_revoked()
         # The issue time is after that of the last revocation, so that the new login is accepted.
@@ -276,7 +279,7 @@ class AuthorityFolder:
             permissions=permissions,
             expires_s=expires_s,
             account_pub=self.accounts.account_pub,
-            issued_s=expires_s if narrow else max(int(time.time()), until_s + 1),
+            issued_s=FOR_GOOD_S if expires_s is None else max(int(time.time()), until_s + 1),
         )
 
     @property
@@ -310,11 +313,13 @@ class AuthorityFolder:
         :param revoked: everything that the policy has revoked
         :param logins: login key -> logins issued until this time are refused
         :param ended_s: revocations of logins that expired before this time are dropped
-        :param retired: login key -> when the node's identity and last login end; all its logins are refused until then
+        :param retired: login key -> when the node's identity and last login end; all its logins are refused until then,
+            and afterwards while it is among the last `RETIRED_KEPT`
         :param spare: keys whose newest revocation waits for a call without them. Logins that were refused before stay refused.
         """
         with self._revoked_lock:
             gone = self._revoked.retired | {key.hex(): ends_s for key, ends_s in (retired or {}).items()}
+            last_gone = set(sorted(gone, key=gone.__getitem__)[-RETIRED_KEPT:])
             until = dict(self._revoked.logins)
             self._spared = {key: self._spared.get(key, until.get(key.hex(), 0)) for key in sorted(spare)}
             for key, until_s in logins.items():
@@ -323,7 +328,7 @@ class AuthorityFolder:
             self._revoked = _Revoked(
                 sorted(login.hex() for login in revoked),
                 {key: until_s for key, until_s in until.items() if until_s > ended_s - 2 * LOGIN_S_MAX},
-                {key: ends_s for key, ends_s in gone.items() if ends_s >= ended_s},
+                {key: ends_s for key, ends_s in gone.items() if ends_s >= ended_s or key in last_gone},
             )
             write_private(self.path / "revoked.json", msgspec.json.encode(self._revoked))
         if not self.accounts.system_jwt:

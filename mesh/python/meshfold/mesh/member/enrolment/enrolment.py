@@ -28,12 +28,19 @@ class EnrolmentStore(Protocol):
         """The login for the broker. Its JWT is read at each connect, so that a renewed one is used from then on."""
         ...
 
-    def save(self, grants: Iterable[Grant], trust: Trust, login_jwt: str, grace_s: int = 0) -> bool:
-        """Save what a voter sent. Return whether the next login has other rights than the last."""
+    def save(self, grants: Iterable[Grant], trust: Trust) -> bool:
+        """Save grants and issuers that a voter sent. Return whether the next login has other rights than the last."""
         ...
 
-    def save_identity(self, identity: Identity, narrow_jwt: str) -> None:
-        """Save a renewed identity, and unless it is empty the login that can only ask for a new one."""
+    def save_logins(self, login_jwt: str, narrow_jwt: str, grace_s: int, *, has_login: bool) -> bool:
+        """Save the logins that a voter sent. Return whether the next login is another one than the last.
+
+        :param has_login: False if the server refuses the last one
+        """
+        ...
+
+    def save_identity(self, identity: Identity) -> None:
+        """Save a renewed identity."""
         ...
 
     def save_voters(self, voters: tuple[bytes, ...]) -> None:

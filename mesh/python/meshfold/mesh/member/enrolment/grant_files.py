@@ -54,8 +54,12 @@ def remove_grants(folder: Path, hashes: Iterable[bytes]) -> None:
 
 
 def disable_grants(folder: Path, hashes: Iterable[bytes]) -> None:
-    """Rename the files of revoked grants, so that they are not read any more."""
+    """Remove the files that `save_grants` wrote of revoked grants. Rename others, so that they are not read any more."""
     revoked = frozenset(hashes)
     for path, grant in _grant_files(folder).items():
-        if grant.hash in revoked:
+        if grant.hash not in revoked:
+            continue
+        if path.stem == grant.hash.hex():
+            path.unlink(missing_ok=True)
+        else:
             path.rename(path.with_name(path.name + REVOKED_SUFFIX))

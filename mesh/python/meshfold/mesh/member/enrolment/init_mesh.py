@@ -65,6 +65,7 @@ def init_mesh(
     server_config: Path | None = None,
     if_missing: bool = False,
     grace_ms: int | None = None,
+    is_open: bool = False,
 ) -> NewMesh:
     """Create a mesh in `folder`: its authority, the identities of its voters, and a context.
 
@@ -73,10 +74,10 @@ def init_mesh(
 
     :param voters: names of the voters; the first runs from `folder`. Each gets an issuer of its own
     :param grace_ms: how long routes keep working without a voter; None for the default. An existing mesh keeps its own
+    :param is_open: as `AuthorityFolder.is_open`. An existing mesh stays as it is
     :param url: the server's URL for the nodes
     :param server_config: path of that configuration instead, readable for everybody: nothing in it is secret
-    :param if_missing: accept an existing mesh, complete it if its creation was interrupted, and renew its issuer if less
-        than a third of its time is left
+    :param if_missing: accept an existing mesh, and complete it if its creation was interrupted
     :raises ConfigError: if the folder holds a mesh or cannot be written, a name is invalid, or the number of voters is even
     """
     check_urls(url)
@@ -97,10 +98,8 @@ def init_mesh(
     opened = (
         AuthorityFolder.open(authority)
         if there
-        else AuthorityFolder.found(authority, os.urandom(16), lock, now_ms)
+        else AuthorityFolder.found(authority, os.urandom(16), lock, now_ms, is_open=is_open)
     )
-    if there and opened.due(now_ms):
-        opened.renew(lock, now_ms)
     folder.chmod(0o700)
     context = _context(folder, opened, lock, mesh, voters, url, now_ms)
     if grace_ms is not None:
@@ -186,7 +185,9 @@ def _write_voter_folder(folder: Path, authority: AuthorityFolder, context: Conte
     subjects = Subjects(context.cluster)
     assert identity is not None
     grant = authority.issuer.issue_grant(
-        identity.node_pub, capabilities_for(identity.name), not_after_ms=now_ms + GRANT_MS
+        identity.node_pub,
+        capabilities_for(identity.name, is_open=authority.is_open),
+        not_after_ms=now_ms + GRANT_MS,
     )
     save_grants(folder, (grant,))
     login = sign_login(authority, identity, (grant,), subjects, context.voters, now_ms)

@@ -19,9 +19,9 @@ import msgspec
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import as_config_error, write_private
 from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
-from meshfold.mesh.member.enrolment.reserved_names import refuse_reserved_name
 from meshfold.mesh.protocol.members import InviteRow, PutInvite
 from meshfold.mesh.protocol.subjects import Subjects, cluster_text
+from meshfold.mesh.rules.reserved_names import refuse_reserved_name
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.security import Capability
 from meshfold.security.join import SECRET_BYTES, JoinToken
@@ -52,8 +52,6 @@ class Invite(msgspec.Struct, forbid_unknown_fields=True):
     capabilities: list[tuple[int, str]]
     uses: int = 1
     admissions: list[Admission] = []
-    #: further owners whose routes the new node may own
-    owners: tuple[str, ...] = ()
 
     def admission(self, body: bytes) -> Admission | None:
         """The admission of the request with this body, if it used the token."""
@@ -83,7 +81,6 @@ class Invites:
         expires_ms: int,
         site: str = "local",
         uses: int = 1,
-        owners: tuple[str, ...] = (),
     ) -> JoinToken:
         """Create a token for a node of that name, or for `uses` nodes whose names begin with it.
 
@@ -116,7 +113,7 @@ class Invites:
         key = os.urandom(32)
         token = msgspec.structs.replace(token, login_key=key, login_jwt=self._login(token, key, site))
         capability_list = [(int(capability.actions), capability.pattern) for capability in capabilities]
-        self.save(Invite(token, capability_list, uses, owners=owners))
+        self.save(Invite(token, capability_list, uses))
         return token
 
     def _login(self, token: JoinToken, key: bytes, site: str) -> str:
@@ -232,6 +229,5 @@ def describe(invite: Invite, now_ms: int) -> InviteRow:
         expires_ms=token.expires_ms,
         state="used" if invite.spent else ("expired" if now_ms > token.expires_ms else "open"),
         uses=invite.uses,
-        owners=list(invite.owners),
         used=len(invite.admissions),
     )

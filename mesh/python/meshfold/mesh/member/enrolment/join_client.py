@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-import ssl
 import time
 from pathlib import Path
 from typing import Final
@@ -13,6 +11,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshfold.core.errors import ClockSkew, ConfigError, FrameRejected, TransportClosed, TransportTimeout
+from meshfold.core.logs import get_logger
 from meshfold.core.ports import Transport
 from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.base.files import write_private
@@ -22,7 +21,7 @@ from meshfold.mesh.member.enrolment.member_folder import MemberFile, MemberFolde
 from meshfold.mesh.member.enrolment.restart_state import RestartState
 from meshfold.mesh.member.enrolment.voter_state import VOTER_LIST_FILE
 from meshfold.mesh.protocol.subjects import Subjects
-from meshfold.mesh.transport import Login, NatsTransport
+from meshfold.mesh.transport import Login, NatsTransport, TlsFiles
 from meshfold.mesh.transport.connect import connect_within
 from meshfold.security import CLOCK_MS_MAX, Grant, Identity, IssuerCertificate, NodeKeys
 from meshfold.security.identity import utc
@@ -30,7 +29,7 @@ from meshfold.security.join import JoinToken, check_answer_signature, new_body, 
 
 __all__ = ("JoinDocument", "join", "join_over")
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 #: The first requests time out sooner than `ASK_S`: only the leading voter answers, and there may be an election.
 FIRST_ASK_S: Final = 0.6
 ASK_S: Final = 2.0
@@ -56,7 +55,7 @@ async def join(
     *,
     login: Login | None = None,
     url: str | None = None,
-    tls: ssl.SSLContext | None = None,
+    tls: TlsFiles | None = None,
     wait_s: float = 0.0,
 ) -> MemberFolder:
     """Join the mesh of a token, and save identity, grants and login in `folder`. An interrupted join continues there.
@@ -240,9 +239,9 @@ def _accept(
     if trust.authority_hash != token.authority or member.cluster != token.cluster:
         raise FrameRejected("root", "the answer is of another authority")
     certificate = IssuerCertificate.parse(member.certificates[0])
-    certificate.verify(cluster=token.cluster, root_pub=trust.identity_root, now_ms=now_ms)
+    certificate.verify(cluster=token.cluster, root_pub=trust.identity_root)
     check_answer_signature(raw, signature, token, body, certificate.identity_pub)
-    identity.verify(cluster=token.cluster, issuers=trust.issuers(now_ms), now_ms=now_ms)
+    identity.verify(cluster=token.cluster, issuers=trust.issuers(), now_ms=now_ms)
     if (identity.node_pub, identity.name) != (keys.node_pub, token.node_name(keys.node_pub)):
         raise FrameRejected("member", "an identity of another node")
     grants = [Grant.parse(grant) for grant in document.grants]

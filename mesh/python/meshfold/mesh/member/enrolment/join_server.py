@@ -28,7 +28,6 @@ from meshfold.mesh.member.enrolment.local_enrolment import (
     IDENTITY_MS,
     capabilities_for,
     narrow_login,
-    ownership_of,
     sign_login,
 )
 from meshfold.mesh.member.enrolment.member_folder import MemberFile
@@ -62,8 +61,8 @@ class Registry(Protocol):
         """Record the next use of an invite durably. Raises a `MeshfoldError` if it is not recorded."""
         ...
 
-    async def register(self, identity: Identity, grants: list[Grant]) -> None:
-        """Record an admitted node. It is called again if the node repeats its request."""
+    async def register(self, identity: Identity, grants: list[Grant]) -> list[Grant]:
+        """Record an admitted node, and return its further grants. It is called again if the node repeats its request."""
         ...
 
     def check_name(self, name: str, node_pub: bytes) -> None:
@@ -199,8 +198,11 @@ class JoinServer:
             admission = self._admit(invite, request)
             await self._registry.record(invite, admission)
         document = msgspec.msgpack.decode(admission.document, type=JoinDocument)
-        await self._registry.register(
+        further = await self._registry.register(
             Identity.parse(document.identity), list(map(Grant.parse, document.grants))
+        )
+        document = msgspec.structs.replace(
+            document, grants=[*document.grants, *(grant.raw for grant in further)]
         )
         return seal_answer(self._with_our_certificate(document), token, request, self._authority.issuer)
 
@@ -214,7 +216,7 @@ class JoinServer:
     def _capabilities(self, invite: Invite, name: str) -> list[Capability]:
         """The capabilities of the new node. In a fleet they depend on its name, which was not known when the token was made."""
         if invite.token.fleet and invite.capabilities:
-            return list(capabilities_for(name))
+            return list(capabilities_for(name, is_open=self._authority.is_open))
         return [Capability(Action(actions), pattern) for actions, pattern in invite.capabilities]
 
     def _admit(self, invite: Invite, request: JoinRequest) -> Admission:
@@ -231,11 +233,12 @@ class JoinServer:
             not_before_ms=now_ms,
             not_after_ms=now_ms + IDENTITY_MS,
         )
-        grants = [
-            issuer.issue_grant(identity.node_pub, capabilities, not_after_ms=now_ms + GRANT_MS)
-            for capabilities in (self._capabilities(invite, name), *map(ownership_of, invite.owners))
+        capabilities = self._capabilities(invite, name)
+        grants = (
+            [issuer.issue_grant(identity.node_pub, capabilities, not_after_ms=now_ms + GRANT_MS)]
             if capabilities
-        ]
+            else []
+        )
         voters, _ = self._registry.voters()
         login = sign_login(self._authority, identity, grants, self._subjects, voters, now_ms)
         narrow = narrow_login(self._authority, identity, self._subjects, voters)

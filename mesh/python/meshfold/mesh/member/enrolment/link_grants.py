@@ -11,14 +11,12 @@ from typing import Final
 
 from meshfold.core.model.registry import Action
 from meshfold.mesh.protocol.site_names import is_mirror
-from meshfold.security import Capability, Caveat, CaveatKind, Grant
+from meshfold.security import Capability, Grant
 from meshfold.security.capability import pattern_covers
 
 __all__ = ("carried", "carries", "is_link_grant", "link_capabilities", "selects")
 
 _INVITATIONS: Final = "state.internal.invitations."
-#: A link may be away during any number of key rotations.
-_ALL_EPOCHS: Final = (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),)
 
 
 def selects(patterns: Iterable[str], address: str) -> bool:
@@ -35,10 +33,7 @@ def link_capabilities(
     # The keys of a mirror only reveal the sealed frames in it.
     forwarding = Action.REPLAY_READ | Action.META_READ | Action.PAYLOAD_OPEN
     sending = Action.REPLAY_READ if blind else Action.REPLAY_READ | Action.META_READ
-    rights = [
-        Capability(forwarding, pattern, _ALL_EPOCHS) if is_mirror(pattern) else Capability(sending, pattern)
-        for pattern in routes
-    ]
+    rights = [Capability(forwarding if is_mirror(pattern) else sending, pattern) for pattern in routes]
     rights += [Capability(Action.OWN, pattern) for pattern in accept if is_mirror(pattern)]
     return [(right, Capability(Action.REPLAY_READ, f"{_INVITATIONS}{invitation}.>")) for right in rights]
 

@@ -1,8 +1,8 @@
 """Local enrolment: a process that can read a mesh's authority becomes a member under a name of its choice.
 
-The name decides the grants. `outsider` gets none. Any other name gets OWN on the routes whose owner token is that name,
-META_READ and PAYLOAD_OPEN on `>`, and LEAD for every election. `operator` may administer everything, too. A name that
-begins with `link-` only owns its routes. Reserved names are refused.
+The name decides the first grant. `outsider` gets none. Any other name owns the routes whose owner token is that name. In an open
+mesh it may also read everything and lead every election. `operator` may administer everything. A name that begins with `link-` only
+owns its routes. Reserved names are refused. The rules add further grants.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ from meshfold.mesh.member.enrolment.grant_files import (
     save_grants,
 )
 from meshfold.mesh.member.enrolment.permissions import permissions
-from meshfold.mesh.member.enrolment.reserved_names import RESERVED_NAMES, refuse_reserved_name
 from meshfold.mesh.member.enrolment.restart_state import RestartState
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.protocol.subjects import Subjects
+from meshfold.mesh.rules.reserved_names import RESERVED_NAMES, refuse_reserved_name
+from meshfold.mesh.rules.verbs import ADMIN, READING
 from meshfold.mesh.transport import Login
 from meshfold.security import Capability, Grant, Identity, NodeKeys, Trust
 
@@ -76,11 +77,15 @@ class LocalEnrolmentStore:
             sign=self._keys.login_sign,
         )
 
-    def save(self, grants: Iterable[Grant], trust: Trust, login_jwt: str, grace_s: int = 0) -> bool:
+    def save(self, grants: Iterable[Grant], trust: Trust) -> bool:
         """Save grants. Return whether any was new."""
         return save_grants(self._folder, grants)
 
-    def save_identity(self, identity: Identity, narrow_jwt: str) -> None:
+    def save_logins(self, login_jwt: str, narrow_jwt: str, grace_s: int, *, has_login: bool) -> bool:
+        """Do nothing: this machine signs its own logins."""
+        return False
+
+    def save_identity(self, identity: Identity) -> None:
         """Save a renewed identity."""
         write_private(self._folder / "identity", identity.raw)
 
@@ -127,13 +132,14 @@ def sign_login(
 def narrow_login(
     authority: AuthorityFolder, identity: Identity, subjects: Subjects, voters: Sequence[bytes]
 ) -> str:
-    """Sign a login that can only ask the voters for a new one. It is valid as long as the node's identity."""
+    """Sign a login that can only ask the voters for a new one. It has no end, and is the same each time."""
+    # The narrow login of a voter does not have the rights of a voter.
+    others = [voter for voter in voters if identity.node_pub not in voter]
     return authority.mint_login(
         identity.login_pub,
         name=identity.name,
-        permissions=permissions(identity, (), subjects, voters),
-        expires_s=identity.not_after_ms // 1000,
-        narrow=True,
+        permissions=permissions(identity, (), subjects, others),
+        expires_s=None,
     )
 
 
@@ -150,6 +156,10 @@ def local_identity(
         return NodeKeys.load(folder), known
     if known is None:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        if not (folder / "start").exists():
+            # A full disk or a crash may have left some keys. No node has run with them.
+            for path in folder.glob("*.key"):
+                path.unlink()
         keys = NodeKeys.generate()
         keys.save(folder)
     else:
@@ -197,17 +207,19 @@ def check_voters(names: Sequence[str]) -> None:
         )
 
 
-def capabilities_for(name: str, *, operator: bool = False) -> tuple[Capability, ...]:
+def capabilities_for(name: str, *, is_open: bool, operator: bool = False) -> tuple[Capability, ...]:
     """The capabilities that a name is granted when it enrols."""
     if name == OUTSIDER or name in RESERVED_NAMES:
         return ()
     if name.startswith(LINK_PREFIX) and not operator:
         return (Capability(Action.OWN, f"read.logical.{escape_token(name)}.>"),)
-    reading = Action.META_READ | Action.PAYLOAD_OPEN | Action.VALIDATE
-    everywhere = reading | Action.LEAD
-    if name == OPERATOR or operator:
-        everywhere |= Action.DEBUG_READ | Action.REPLAY_READ | Action.KEY_ADMIN
-    return (Capability(everywhere, ">"), *ownership_of(name))
+    if operator:
+        return (ADMIN, *ownership_of(name))
+    if is_open:
+        return (Capability(READING | Action.LEAD, ">"), *ownership_of(name))
+    # Its events, and its keys in the control log.
+    own = (f"{start}.{escape_token(name)}.>" for start in ("read.logical", "state.internal"))
+    return (*(Capability(READING, pattern) for pattern in own), *ownership_of(name))
 
 
 def ownership_of(name: str) -> tuple[Capability, ...]:
@@ -237,7 +249,9 @@ def _enrol(context: Context, name: str, now_ms: int) -> Enrolment:
     authority = AuthorityFolder.open(context.authority_dir)
     keys, identity = local_identity(authority, context.state_dir / "nodes", name, now_ms, ("node",))
     capabilities = capabilities_for(
-        name, operator=name == operator_of(authority.issuer.certificate.identity_pub)
+        name,
+        is_open=authority.is_open,
+        operator=name in (OPERATOR, operator_of(authority.issuer.certificate.identity_pub)),
     )
     folder = context.state_dir / "nodes" / escape_token(name)
     # The same grant is used at each start, so that revoking it has an effect.

@@ -4,7 +4,7 @@ sign.key wrap.key login.key   the node's keys, generated here and never sent
 join.body                     the join request; sending it again gives the same answer
 identity, *.grant             issued by the mesh
 login.jwt                     login for the broker, replaced before it ends
-narrow.jwt                    login that can only ask the voters for a new one, for when the other ended or was revoked
+narrow.jwt                    login without an end that can only ask the voters for a new one, for when the other is refused
 member.json                   mesh, cluster, servers, site, roots, issuers, voters
 authority/                    only at a voter: its issuer
 """
@@ -12,6 +12,7 @@ authority/                    only at a voter: its issuer
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -19,6 +20,7 @@ from pathlib import Path
 import msgspec
 
 from meshfold.core.errors import ConfigError, FrameRejected
+from meshfold.core.formats import Format
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
@@ -34,7 +36,7 @@ from meshfold.mesh.member.enrolment.local_enrolment import sign_login
 from meshfold.mesh.member.enrolment.restart_state import RestartState
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.transport import Login
-from meshfold.mesh.transport.login import check_login
+from meshfold.mesh.transport.login import check_login, jwt_issued_s
 from meshfold.security import Grant, Identity, NodeKeys, Trust
 
 __all__ = ("MemberFile", "MemberFolder")
@@ -83,6 +85,7 @@ class MemberFolder:
 
         :raises ConfigError: if none has, or a file cannot be used
         """
+        Format.STATE_FOLDER.check_folder(path)
         try:
             file = msgspec.json.decode((path / "member.json").read_bytes(), type=MemberFile)
         except FileNotFoundError:
@@ -156,27 +159,34 @@ class MemberFolder:
             sign=self.keys.login_sign,
         )
 
-    def save(self, grants: Iterable[Grant], trust: Trust, login_jwt: str, grace_s: int = 0) -> bool:
-        """Save what a voter sent. Return whether the next login has other rights than the last.
-
-        :raises FrameRejected: if the login is a bearer token, has no end, or ends too late; nothing was saved then
-        """
-        if login_jwt:
-            check_login(login_jwt, grace_s)
+    def save(self, grants: Iterable[Grant], trust: Trust) -> bool:
+        """Save grants and issuers that a voter sent. Return whether any grant was new."""
         changed = save_grants(self.path, grants)
         if trust.certificates != self.file.certificates:
             fresh = msgspec.structs.replace(self.file, certificates=trust.certificates)
             write_private(self.path / "member.json", msgspec.json.encode(fresh))
-        if login_jwt and login_jwt != (self.path / "login.jwt").read_text():
-            write_private(self.path / "login.jwt", login_jwt.encode())
-            changed = True
         return changed
 
-    def save_identity(self, identity: Identity, narrow_jwt: str) -> None:
-        """Save a renewed identity, and the login that can only ask for a new one."""
+    def save_logins(self, login_jwt: str, narrow_jwt: str, grace_s: int, *, has_login: bool) -> bool:
+        """Save the logins that a voter sent, unless they are here already. Return whether the normal one is new.
+
+        :param has_login: False if the server refuses the last one. The new one is then taken whatever our clock shows
+        :raises FrameRejected: if the login is a bearer token, has no end, or ends too late; it was not saved then
+        """
+        narrow = self.path / "narrow.jwt"
+        if not narrow.exists() or narrow.read_text() != narrow_jwt:
+            write_private(narrow, narrow_jwt.encode())
+        last_jwt = (self.path / "login.jwt").read_text()
+        if login_jwt == last_jwt:
+            return False
+        # A clock that is behind does not count: it is at least as late as when the last login was signed.
+        check_login(login_jwt, max(time.time(), jwt_issued_s(last_jwt)) if has_login else None, grace_s)
+        write_private(self.path / "login.jwt", login_jwt.encode())
+        return True
+
+    def save_identity(self, identity: Identity) -> None:
+        """Save a renewed identity."""
         write_private(self.path / "identity", identity.raw)
-        if narrow_jwt:
-            write_private(self.path / "narrow.jwt", narrow_jwt.encode())
 
     def save_voters(self, voters: tuple[bytes, ...]) -> None:
         """Save renewed identities of the voters."""

@@ -13,6 +13,7 @@ shredded    epochs of shreddable routes that this node has confirmed to have era
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -20,11 +21,13 @@ from typing import Final
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.base.files import FileWriter, write_private
 from meshfold.mesh.base.folders import FolderLock
-from meshfold.security import Identity, NodeKeys, StartRecord, WrapRecord
+from meshfold.security import Identity, NodeKeys, PolicyRecord, StartRecord, WrapRecord
 
 __all__ = ("RestartState",)
 
 SHREDDED_MAX: Final = 65_536
+#: A clock that is far ahead leaves room in the 32 bits of the counter of wrapping keys.
+WRAP_SECONDS_MAX: Final = 2**32 - 2**24
 
 
 class RestartState:
@@ -64,7 +67,10 @@ class RestartState:
         windows = None
         if raw is not None:
             last = self._last_start(raw, keys, cluster)
-            predecessor = last.incarnation
+            # Every later run of a refused copy follows the refused one, which is all that the policy names.
+            predecessor = (
+                last.predecessor if self._is_refused(last.tag, last.predecessor) else last.incarnation
+            )
             windows = self._read("windows") or b""
             at_hlc = max(at_hlc, last.hlc + 1)
         record = StartRecord.issue(keys, cluster, incarnation, predecessor, at_hlc)
@@ -72,6 +78,12 @@ class RestartState:
         # This also syncs the folder, and with it the removal of the windows.
         self._write("start", record.raw)
         return record, windows
+
+    def _is_refused(self, tag: bytes, incarnation: bytes) -> bool:
+        try:
+            return (tag, incarnation) in PolicyRecord.parse(self.policy() or b"").decided
+        except FrameRejected:
+            return False
 
     def _last_start(self, raw: bytes, keys: NodeKeys, cluster: bytes) -> StartRecord:
         path = self.folder / "start"
@@ -133,7 +145,9 @@ class RestartState:
         return self._write_wrap(keys, identity.cluster, last)
 
     def _write_wrap(self, keys: NodeKeys, cluster: bytes, last: WrapRecord | None) -> WrapRecord:
-        record = WrapRecord.issue(keys, cluster, last.counter + 1 if last else 1)
+        # By the clock, so that a node that is restored from an image overtakes the records of its lost lives.
+        counter = max(last.counter + 1 if last else 1, min(int(time.time()), WRAP_SECONDS_MAX))
+        record = WrapRecord.issue(keys, cluster, counter)
         self._write("wrap", record.raw)
         return record
 

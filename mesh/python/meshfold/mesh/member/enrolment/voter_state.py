@@ -1,4 +1,4 @@
-"""`VoterState`: what nodes tell each other about the voters, and keep in the file `voter-list`. The root key signed all of it."""
+"""`VoterState`: what nodes tell each other about the voters, and keep in the file `voter-list`. All of it is signed."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import msgspec
 
 from meshfold.core.errors import FrameRejected
 from meshfold.security.issuer import CERTIFICATES_MAX
+from meshfold.security.voter_list import VOTERS_MAX
 
 __all__ = ("PROPOSALS_MAX", "VOTER_LIST_FILE", "VoterState", "ever_changed", "saved_files")
 
@@ -18,12 +19,14 @@ PROPOSALS_MAX: Final = 8
 
 
 class VoterState(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The voter list in force, proposals for the next one, and the certificates of the issuers."""
+    """The voter list in force, proposals for the next one, the certificates of the issuers, and the voters' confirmations."""
 
     #: empty while the voters are the founders, and share one issuer
     current: bytes = b""
     proposals: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PROPOSALS_MAX)] = ()
     certificates: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=CERTIFICATES_MAX)] = ()
+    #: of the list in force: the newest of each voter
+    confirmations: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=VOTERS_MAX)] = ()
 
     def encode(self) -> bytes:
         """Return the state as bytes."""

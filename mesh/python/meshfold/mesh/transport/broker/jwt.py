@@ -171,11 +171,11 @@ def mint_user(
     *,
     name: str,
     permissions: Permissions,
-    expires_s: int,
+    expires_s: int | None,
     account_pub: bytes | None = None,
     issued_s: int | None = None,
 ) -> str:
-    """Sign a login for the holder of `login_pub`, valid until `expires_s` (seconds since 1970).
+    """Sign a login for the holder of `login_pub`, valid until `expires_s` (seconds since 1970), or without an end.
 
     :param signing_key: the account's own key, or one of its signing keys together with `account_pub`
     :param issued_s: seconds since 1970, default now. A revocation covers logins issued until its time.
@@ -195,7 +195,7 @@ def mint_user(
     claims = {
         "sub": key_text("user", login_pub),
         "name": name,
-        "exp": expires_s,
+        **({} if expires_s is None else {"exp": expires_s}),
         **({} if issued_s is None else {"iat": issued_s}),
         "nats": {"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1, **rights},
     }

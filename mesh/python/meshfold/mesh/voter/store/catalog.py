@@ -22,6 +22,7 @@ from meshfold.mesh.member.work_names import JOURNALS
 from meshfold.mesh.protocol.store import Anchor, Retention, TaskProgress, Writer
 from meshfold.mesh.voter.credential_renewal import GRANTS, logged_grant
 from meshfold.mesh.voter.policy_store import POLICY_KEY
+from meshfold.mesh.voter.rules_log import RulesLog
 from meshfold.mesh.voter.store.usage import RouteUsage
 from meshfold.security import Grant, Identity, PolicyRecord
 from meshfold.security.grant_book import Policy
@@ -74,8 +75,9 @@ def is_compacted(address: str, record: RouteRecord) -> bool:
 class StoreCatalog:
     """Reads this voter's copy of the records, which may be behind unless it leads. Changes raise as `ControlLog.put`."""
 
-    def __init__(self, log: RaftLog) -> None:
+    def __init__(self, log: RaftLog, rules: RulesLog) -> None:
         self._log = log
+        self.rules = rules
 
     def _get(self, key: str, kind: type[T]) -> T | None:
         saved = self._log.state.values.get(PREFIX + key)

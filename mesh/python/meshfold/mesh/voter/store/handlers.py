@@ -69,6 +69,7 @@ from meshfold.mesh.protocol.store import (
     chunk_id,
 )
 from meshfold.mesh.rpc.responder import Handlers
+from meshfold.mesh.voter.rules_log import RulesLog
 from meshfold.mesh.voter.store.catalog import RouteRecord, StoreCatalog, is_compacted
 from meshfold.mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold.mesh.voter.store.consumer_quotas import ConsumerQuotas
@@ -113,12 +114,13 @@ class StoreHandlers:
         records: Records,
         handlers: Handlers,
         log: RaftLog,
+        rules: RulesLog,
     ) -> None:
         self._me = me
         self._trust = trust
         self._connection = connection
         self._records = records
-        self._catalog = StoreCatalog(log)
+        self._catalog = StoreCatalog(log, rules)
         self._stream = StoreStream(me, connection)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
         self._keeper = StreamKeeper(
@@ -191,6 +193,8 @@ class StoreHandlers:
                 schema_id=identity_of(query.schema),
                 retention=record.retention,
                 quota=ledger.quota(sender.name),
+                last_run=ledger.last_run(text, sender.tag),
+                key_epochs=self._trust.policy.record.epochs.vector(address.tokens, self._me.clock.now_ms()),
             )
 
     def _writer(self, identity: Identity, address: Address) -> Writer:

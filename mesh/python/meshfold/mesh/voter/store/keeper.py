@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 from collections.abc import AsyncGenerator
 from typing import Final
@@ -16,6 +15,7 @@ from msgspec import structs
 
 from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import MeshfoldError, NotLeader, StoreDamaged
+from meshfold.core.logs import get_logger
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
@@ -38,7 +38,7 @@ TURN_MESSAGES: Final = 64
 COLLECT_S: Final = 0.01
 PROBLEM: Final = "durable store"
 
-_log = logging.getLogger("meshfold.mesh")
+_log = get_logger("meshfold.mesh")
 
 
 class StreamKeeper:

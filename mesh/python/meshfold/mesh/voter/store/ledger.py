@@ -77,7 +77,7 @@ class Ledger:
         #: up to here, all foreign messages are removed as well
         self._settled = Place(head.counted, head.after_ms)
         self._times = StoreTimes(head.after_ms)
-        self._owners = Owners(me.clock, trust.directory, trust.book, catalog, revocations)
+        self._owners = Owners(me.clock, trust.directory, trust.book, trust.starts, catalog, revocations)
         self._attester = Attester(
             me, trust.directory, subjects, catalog, stream, head, self.routes, self.declared
         )
@@ -120,6 +120,11 @@ class Ledger:
             self.head.stream, self.head.generation, ticket_for(self.routes[address].secret, writer)
         )
 
+    def last_run(self, address: str, writer: bytes) -> int:
+        """The highest run in the labels that a writer has used on a route."""
+        labels = self.usage(address).labels
+        return max((run for sender, (run, _) in labels.items() if sender.endswith(writer)), default=0)
+
     async def count(self, message: StreamMessage) -> None:
         """Count the next message of the stream, of which only the headers are here. Raises as `StoreStream`, and has not counted it then."""
         self._times.reach(message.seq - 1)
@@ -142,7 +147,8 @@ class Ledger:
         if address not in self._addresses:
             self._addresses[address] = Address.parse(address)
         key = (self._addresses[address], label.writer)
-        owned = self._owners.owned(*key, self._times.stored_ms(message.time_ns))
+        is_refused_copy = self._owners.is_refused_copy(label)
+        owned = not is_refused_copy and self._owners.owned(*key, self._times.stored_ms(message.time_ns))
         if owned and self._has_room(address, message, label):
             return self._accept(key, kind, message, label)
         was_accepted = (
@@ -156,7 +162,7 @@ class Ledger:
         if was_accepted:
             # It gets no new attestation, because only the broker says that it is the same message.
             return self._add(address, kind, message, label)
-        if owned or kind != "s":
+        if owned or is_refused_copy or kind != "s":
             return False
         self._held.hold(key, message, label, self._place())
         return True

@@ -11,12 +11,14 @@ from meshfold.core import Address
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.store.entry import Label
 from meshfold.mesh.store.proofs import learn_writer
 from meshfold.mesh.voter.store.catalog import StoreCatalog
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.security import Grant, GrantBook, Identity
 from meshfold.security.capability import matches
 from meshfold.security.identity import SKEW_MS
+from meshfold.security.starts import StartBook
 
 __all__ = ("Owners",)
 
@@ -32,12 +34,14 @@ class Owners:
         clock: HybridClock,
         directory: Directory,
         book: GrantBook,
+        starts: StartBook,
         catalog: StoreCatalog,
         revocations: RevocationTimes,
     ) -> None:
         self._clock = clock
         self._directory = directory
         self._book = book
+        self._starts = starts
         self._catalog = catalog
         self._revocations = revocations
         #: by route and writer: the writer's standing in the grant book, and the end that was computed for it
@@ -47,6 +51,10 @@ class Owners:
         if policy is not None and policy.epoch > book.policy.epoch:
             book.set_policy(policy)
         revocations.notice()
+
+    def is_refused_copy(self, label: Label) -> bool:
+        """Whether a message is from a copy of its writer that an operator has refused."""
+        return self._starts.is_refused(label.writer, label.incarnation)
 
     def owned(self, address: Address, tag: bytes, at_ms: int) -> bool:
         """Whether a writer owns the route now, or had not lost it yet at a time."""

@@ -1,7 +1,7 @@
 """`Quotas`: how many bytes of the store each node may use. Nodes are known by their names.
 
-A node is *charged* for what it has in the stream. Its *quota* is half of the space that the others leave, unless an operator has
-*fixed* it. A fixed quota is kept free for its node.
+A node is *charged* for what it has in the stream. Its *quota* is half of the space that the others leave, or the `store` of its role.
+A node without a role has a small share. An operator can *fix* a quota instead, which is then kept free for its node.
 
 The broker takes an entry before any voter sees it. So a writer stops by itself at its quota, and stores at most its *credit* beyond what
 the voters have counted. A node that goes on uses up its *overdraft*, and then its messages are removed.
@@ -12,7 +12,7 @@ Invariant: the overdraft is larger than the credit, so nothing is removed of a n
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from meshfold.mesh.protocol.store import CREDIT_BYTES
@@ -35,9 +35,13 @@ class Quotas:
 
     :param measured_bytes: what the server can hold; 0 if that is not known
     :param fixed: the fixed quotas by node
+    :param by_rules: as `RulesLog.store_limit_bytes`
     """
 
-    def __init__(self, measured_bytes: int, fixed: dict[str, int]) -> None:
+    def __init__(
+        self, measured_bytes: int, fixed: dict[str, int], by_rules: Callable[[str, int], tuple[int, bool]]
+    ) -> None:
+        self._by_rules = by_rules
         self.measured_bytes = measured_bytes
         self.fixed = fixed
         #: the limit that an operator has set on the stream; 0 if there is none
@@ -79,7 +83,13 @@ class Quotas:
         if node in self.fixed:
             return self.fixed[node]
         kept_free = sum(max(0, size_bytes - self.used[name]) for name, size_bytes in self.fixed.items())
-        return fair_share(self.pool_bytes - kept_free, self._used_bytes - self.used[node])
+        pool_bytes = self.pool_bytes - kept_free
+        others_bytes = self._used_bytes - self.used[node]
+        limit_bytes, is_stated = self._by_rules(node, self.pool_bytes)
+        return min(
+            limit_bytes,
+            max(0, pool_bytes - others_bytes) if is_stated else fair_share(pool_bytes, others_bytes),
+        )
 
     def admit(self, node: str, size_bytes: int) -> bool:
         """Whether a node's next message may stay. Beyond its quota, the message is taken from its overdraft."""

@@ -52,7 +52,9 @@ class RouteUsages:
         #: an earlier leader may have ended between saving and purging
         self._unpurged = set(routes)
         self._names: dict[bytes, str] = {}
-        self.quotas = Quotas(catalog.capacity_bytes(), catalog.fixed_quotas())
+        self.quotas = Quotas(
+            catalog.capacity_bytes(), catalog.fixed_quotas(), catalog.rules.store_limit_bytes
+        )
         for address in routes:
             for node, size_bytes in self.of(address).charges.items():
                 self.quotas.charge(node, size_bytes)

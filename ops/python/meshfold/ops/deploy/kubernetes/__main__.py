@@ -1,4 +1,4 @@
-"""The containers of the chart: `python -m meshfold.ops.deploy.kubernetes prepare SECRET | control SECRET | test HOST...`."""
+"""The containers of the chart: `python -m meshfold.ops.deploy.kubernetes prepare SECRET | control SECRET | join | test HOST...`."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from meshfold.ops.deploy.kubernetes.controller import Controller
 from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
 from meshfold.ops.deploy.kubernetes.prepare import prepare
 from meshfold.ops.deploy.kubernetes.probes import require_voter
+from meshfold.ops.deploy.kubernetes.worker import join_worker
 
 __all__ = ()
 
@@ -52,9 +53,14 @@ def _main(role: str, *arguments: str) -> None:
             _retry(partial(require_voter, host, port), TEST_S)
             log.info("%s is a ready voter", host)
         return
-    pod = partial(VoterPod, arguments[0], os.environ["POD_NAME"], Path(os.environ["MESHFOLD_STATE_DIR"]))
+    folder = Path(os.environ["MESHFOLD_STATE_DIR"])
+    token_file = Path(os.environ["MESHFOLD_JOIN_TOKEN_FILE"])
+    if role == "join":
+        _retry(partial(join_worker, folder, token_file))
+        return
+    pod = partial(VoterPod, arguments[0], os.environ["POD_NAME"], folder)
     if role == "prepare":
-        _retry(lambda: prepare(pod(), Path(os.environ["MESHFOLD_JOIN_TOKEN_FILE"])))
+        _retry(lambda: prepare(pod(), token_file))
         return
     controller = Controller(port)
     while True:

@@ -12,8 +12,9 @@ from meshfold.mesh.protocol.voters import VoterListing
 from meshfold.ops.deploy.kubernetes import api
 from meshfold.ops.deploy.kubernetes.plan import gone_members, of_fleet, voter_changes
 from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
-from meshfold.ops.deploy.kubernetes.prepare import renew_issuer
+from meshfold.ops.deploy.kubernetes.prepare import authority_of
 from meshfold.ops.deploy.kubernetes.probes import leads
+from meshfold.ops.deploy.kubernetes.release_rules import apply_rules
 from meshfold.ops.deploy.kubernetes.tokens import renew_tokens
 
 __all__ = ("Controller",)
@@ -45,7 +46,7 @@ class Controller:
         if (node := pod.node()) is None:
             return
         pod.publish({f"node.{pod.ordinal}": node})
-        authority = renew_issuer(pod)
+        authority = authority_of(pod)
         if authority is None or not leads(self._port):
             self._checked = None
             self._gone = {}
@@ -55,9 +56,11 @@ class Controller:
         pods = {name: api.running_pods(worker.selector) for name, worker in pod.plan.workers.items()}
         if self._checked == (pod.entries, pods) and time.monotonic() < self._next_check:
             return
+        # First, so that a new kind of workers has its rights when it gets its token.
+        has_rules = apply_rules(pod)
         renew_tokens(pod)
         _change_voters(pod)
-        settled = self._retire_members(pod, pods) and self._checked == (pod.entries, pods)
+        settled = self._retire_members(pod, pods) and has_rules and self._checked == (pod.entries, pods)
         self._checked = pod.entries, pods
         self._next_check = time.monotonic() + (CHECK_S if settled else GONE_S)
 

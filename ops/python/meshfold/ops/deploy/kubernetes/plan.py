@@ -20,8 +20,6 @@ class Worker(msgspec.Struct, frozen=True):
 
     #: selects its pods
     selector: str
-    #: owners of routes that its nodes may publish, besides their own names
-    owns: tuple[str, ...] = ()
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -36,11 +34,13 @@ class Plan(msgspec.Struct, frozen=True):
     root_secret: str
     root_entry: str
     generate_passphrase: bool
+    #: the text of the rules; empty if the release has none
+    rules: str = ""
 
     def tokens(self) -> list[str]:
-        """Return the entries of the join tokens that pods need: `token.NAME`, and `.OWNER` for each owner that it grants."""
-        workers = [".".join(("token", name, *worker.owns)) for name, worker in self.workers.items()]
-        return [*(f"token.voter-{ordinal}" for ordinal in range(self.voters)), *workers]
+        """Return the entries of the join tokens that pods need, each as `token.NAME`."""
+        voters = (f"voter-{ordinal}" for ordinal in range(self.voters))
+        return [f"token.{name}" for name in (*voters, *self.workers)]
 
 
 def voter_changes(wanted: Sequence[str | None], responds: Mapping[str, bool]) -> list[tuple[str, str]]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Final, TypeVar
 
 import msgspec
 from meshfold.core.errors import ConfigError
+from meshfold.core.logs import get_logger
 from meshfold.mesh.member.context import Context
 from meshfold.ops.deploy.kubernetes import api
 from meshfold.ops.deploy.kubernetes.plan import Plan
@@ -20,7 +20,7 @@ __all__ = ("VoterPod", "log")
 
 T = TypeVar("T")
 
-log = logging.getLogger("meshfold.kubernetes")
+log = get_logger("meshfold.kubernetes")
 COMMAND_S: Final = 180.0
 
 
@@ -71,17 +71,18 @@ class VoterPod:
             item=plan.root_secret,
         )
 
-    def read(self, kind: type[T], *arguments: str) -> T:
+    def read(self, kind: type[T], *arguments: str, given: bytes = b"") -> T:
         """Run a `meshfold` command, and return its JSON document as a `kind`."""
         try:
-            return msgspec.convert(self.run(*arguments), kind)
+            return msgspec.convert(self.run(*arguments, given=given), kind)
         except msgspec.ValidationError as error:
             raise ConfigError(f"`meshfold {' '.join(arguments)}` printed something else: {error}") from None
 
-    def run(self, *arguments: str, root: bool = False) -> object:
+    def run(self, *arguments: str, root: bool = False, given: bytes = b"") -> object:
         """Run a `meshfold` command as an operator would, and return its JSON document.
 
         :param root: give it the passphrase of the root key
+        :param given: its standard input otherwise
         """
         command = [
             sys.executable,
@@ -93,7 +94,7 @@ class VoterPod:
             "--json",
         ]
         command += ["--passphrase-file=/dev/stdin"] if root else []
-        given = self.passphrase() if root else b""
+        given = self.passphrase() if root else given
         try:
             done = subprocess.run(command, input=given, capture_output=True, timeout=COMMAND_S, check=False)
         except subprocess.TimeoutExpired:

@@ -5,17 +5,18 @@ from __future__ import annotations
 import hmac
 import secrets
 import shutil
-import time
 from pathlib import Path
 
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock
+from meshfold.mesh.member.enrolment.authority_folder import SYSTEM_KEY
 from meshfold.mesh.member.enrolment.init_mesh import init_mesh
 from meshfold.ops.deploy.kubernetes import api
 from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
+from meshfold.security.keys import load_secret
 
-__all__ = ("prepare", "renew_issuer")
+__all__ = ("authority_of", "prepare")
 
 
 def prepare(pod: VoterPod, token_file: Path) -> None:
@@ -54,10 +55,11 @@ def _resume(pod: VoterPod, cluster: str) -> None:
             f"the volume of pod {pod.ordinal} belongs to another mesh than the release",
             fix="delete the volumes of the mesh that you do not want, and install the release again",
         )
-    authority = renew_issuer(pod)
+    authority = authority_of(pod)
     if authority is not None and "accounts.conf" not in pod.entries:
         # Every voter derives the same password, so it does not matter which of them writes last.
-        password = hmac.new(pod.passphrase(), (authority.path / "root.sealed").read_bytes(), "sha256")
+        # The servers see it, so it comes from a random key, and says nothing about the passphrase.
+        password = hmac.new(load_secret(authority.path / "issuer" / SYSTEM_KEY), b"route password", "sha256")
         pod.publish(
             {
                 "cluster": cluster,
@@ -67,16 +69,7 @@ def _resume(pod: VoterPod, cluster: str) -> None:
         )
 
 
-def renew_issuer(pod: VoterPod) -> AuthorityFolder | None:
-    """Renew the certificate of the pod's issuer if it is due. Return its folder, or None if the node is not a voter.
-
-    :raises ConfigError: if the passphrase is missing or wrong
-    """
-    if not (pod.folder / "authority" / "root.sealed").exists():
-        return None
-    authority = AuthorityFolder.open(pod.folder / "authority")
-    now_ms = time.time_ns() // 1_000_000
-    if authority.due(now_ms):
-        authority.renew(RootLock(passphrase=pod.passphrase()), now_ms)
-        log.info("renewed the certificate of the issuer")
-    return authority
+def authority_of(pod: VoterPod) -> AuthorityFolder | None:
+    """Return the folder of the pod's issuer, or None if its node is not a voter."""
+    folder = pod.folder / "authority"
+    return AuthorityFolder.open(folder) if (folder / "root.sealed").exists() else None

@@ -36,9 +36,9 @@ def renew_tokens(pod: VoterPod) -> None:
     for key in pod.plan.tokens():
         present = invites.get(ids.get(key, ""))
         if present is None or is_due(present, time.time_ns() // 1_000_000):
-            _, name, *owners = key.split(".")
+            name = key.removeprefix("token.")
             options = (f"--uses={USES_MAX}", f"--for={TOKEN_DAYS}d", f"--nats={pod.plan.url}")
-            made = pod.read(_NewToken, "invite", name, *options, *(f"--owner={owner}" for owner in owners))
+            made = pod.read(_NewToken, "invite", name, *options)
             # The second entry stays until all members of this kind are retired.
             pod.publish({key: made.token} | ({f"kind.{name}": name} if name in pod.plan.workers else {}))
             log.info("created a join token for %s", name)

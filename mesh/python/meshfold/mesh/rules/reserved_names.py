@@ -24,6 +24,6 @@ def refuse_reserved_name(name: str) -> None:
     if name in RESERVED_NAMES:
         raise ConfigError(
             f"a node cannot be named {name!r}, because it would own {RESERVED_NAMES[name]}",
-            fix=f"choose another name; if you want that, invite it with `--owner {name}`",
+            fix="choose another name",
             item=name,
         )

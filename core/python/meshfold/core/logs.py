@@ -1,0 +1,57 @@
+"""Log lines that are safe to show, whichever handler writes them.
+
+Messages and exceptions can contain text of other nodes. Such text must neither command a terminal nor pass for a line of the log.
+So a message is one line without control characters, and every line of a traceback is indented.
+"""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from typing import Final
+
+__all__ = ("escape_record", "get_logger", "printable", "printable_traceback")
+
+#: C0, DEL, C1, line and paragraph separators, and characters that change the direction of text.
+_CONTROLS: Final = (
+    *range(32),
+    *range(127, 160),
+    0x2028,
+    0x2029,
+    *range(0x202A, 0x202F),
+    *range(0x2066, 0x206A),
+)
+_ESCAPED: Final = {number: ascii(chr(number))[1:-1] for number in _CONTROLS}
+
+
+def printable(line: str) -> str:
+    """Escape control characters, newlines too. Escaping twice changes nothing more."""
+    return line.translate(_ESCAPED)
+
+
+def printable_traceback(error: BaseException) -> str:
+    """Return the traceback of an error, with each line escaped and indented."""
+    text = "".join(traceback.format_exception(error)).removesuffix("\n")
+    return "\n".join(f"  {printable(line)}" for line in text.split("\n"))
+
+
+def escape_record(record: logging.LogRecord) -> bool:
+    """Escape the message and the traceback of a record. It is a filter for loggers and handlers that lets everything pass."""
+    try:
+        message = record.getMessage()
+    except Exception:  # noqa: BLE001 - the handler meets the same error, and reports it without raising it
+        return True
+    if (escaped := printable(message)) != message:
+        record.msg = escaped
+        record.args = ()
+    if record.exc_info and (error := record.exc_info[1]) is not None:
+        # Formatters use this text if it is there.
+        record.exc_text = printable_traceback(error)
+    return True
+
+
+def get_logger(name: str) -> logging.Logger:
+    """Return a logger whose records are escaped. All parts of Meshfold get theirs here."""
+    logger = logging.getLogger(name)
+    logger.addFilter(escape_record)
+    return logger

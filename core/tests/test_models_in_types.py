@@ -1,0 +1,53 @@
+"""Lists, unions and dataclasses of pydantic models are schemas."""
+
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any, Literal
+
+import pytest
+from meshfold.core import Schema
+from meshfold.core.errors import DecodeError, EncodeError, SchemaMismatch
+from pydantic import BaseModel, SecretStr
+
+
+class Placed(BaseModel):
+    kind: Literal["placed"] = "placed"
+
+
+class Paid(BaseModel):
+    kind: Literal["paid"] = "paid"
+    amount: Decimal = Decimal("9.5")
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+
+@dataclass
+class Receipt:
+    payment: Paid
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (list[Paid], [Paid()]),
+        (dict[str, Paid], {"first": Paid()}),
+        (Placed | Paid, Paid()),
+        (Paid | None, None),
+        (Receipt, Receipt(Paid())),
+    ],
+)
+def test_a_value_comes_back_with_its_classes_and_others_are_refused(kind: Any, value: Any) -> None:
+    schema = Schema.of(kind)
+    assert schema.decode(schema.encode(value)) == value
+    assert Schema.from_description(schema.description).id == schema.id
+    with pytest.raises(EncodeError):
+        schema.encode("text")
+    with pytest.raises(DecodeError):
+        schema.decode(b'{"kind":"lost"}')
+
+
+def test_a_secret_in_a_list_is_refused() -> None:
+    with pytest.raises(SchemaMismatch, match="password is a secret"):
+        Schema.of(list[Login])

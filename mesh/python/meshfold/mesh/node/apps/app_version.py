@@ -1,0 +1,26 @@
+"""Finds the version of an app, so that `meshfold status` can show which nodes run which."""
+
+from __future__ import annotations
+
+import sys
+
+__all__ = ("find_app_version",)
+
+
+def find_app_version(app: str) -> str:
+    """Return the version of an app `package.module:function` that was just imported, or an empty text. Blocks.
+
+    It is `__version__` of the module or of a package above it, or else the version of the distribution that has installed it.
+    """
+    module, is_users, _ = app.partition(":")
+    if not is_users:
+        return ""
+    parts = module.split(".")
+    for count in range(len(parts), 0, -1):
+        version = getattr(sys.modules.get(".".join(parts[:count])), "__version__", None)
+        if isinstance(version, str):
+            return version
+    from importlib import metadata
+
+    distributions = set(metadata.packages_distributions().get(parts[0], ()))
+    return metadata.version(distributions.pop()) if len(distributions) == 1 else ""

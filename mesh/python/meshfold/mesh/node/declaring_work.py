@@ -1,0 +1,156 @@
+"""The methods of `Node` that declare work which fails over: singletons, partitions, joins and queues."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from meshfold.consensus import LEASE_S
+from meshfold.core import Route
+from meshfold.core.durations import EventDuration
+from meshfold.mesh.node.failover import STATE_BYTES, Failover
+
+if TYPE_CHECKING:
+    from meshfold.core import JoinInput, MailboxDescriptor
+    from meshfold.mesh.work.join import MeshJoinPlan
+    from meshfold.mesh.work.operators_task import Build
+    from meshfold.mesh.work.queues.work_queue import WorkQueue
+    from meshfold.mesh.work.shuffle import Key
+    from meshfold.mesh.work.work import Work
+
+__all__ = ("DeclaresWork",)
+
+T = TypeVar("T")
+
+
+class DeclaresWork(ABC):
+    """A base of `Node`."""
+
+    @abstractmethod
+    def _failover(self) -> Failover:
+        """Return the part that runs work. Raises `WiringError` unless the node runs."""
+
+    def singleton(
+        self,
+        name: str,
+        *,
+        outputs: Iterable[Route[Any]] | None = None,
+        lease: float = LEASE_S,
+        keep: str = "7d",
+        keep_bytes: int | None = None,
+        state_bytes: int = STATE_BYTES,
+        afresh: bool = False,
+    ) -> Callable[[Build], Work]:
+        """Decorate a function that installs operators. They run on one of the nodes that declare this name, and fail over.
+
+        The function gets an empty graph: once now, and at each takeover. The routes that it reads must be durable. They are read
+        from their first stored event, in the order of the store. Position, state and outputs are committed in one write, so
+        readers with a durable contract get each output once. Other effects of functions and observers may repeat.
+
+        :param name: `a-z 0-9 . _ / -`, short enough for one part of a route
+        :param outputs: the routes to store for other nodes. None: all that operators write, except those of the layer `internal`
+        :param lease: seconds after which another node takes over from one that has failed, from 0.2 to 60
+        :param keep: how long the broker keeps outputs, and `keep_bytes` how many, as for `share`
+        :param state_bytes: limit for the state and the outputs of one commit, 1 to 60 MiB. The store holds up to four times as much
+        :param afresh: drop the saved state of operators that this version has changed. Otherwise the work fails here, and names them
+        :raises GrantDenied: without OWN on `state.internal.work.NAME.>` and on the outputs, or if an input may not be read
+        :raises WiringError: if the name is invalid or in use here, or the function reads no route or installs a queue
+        :raises ConfigError: for a lease out of range
+        """
+        from meshfold.mesh.work.operators_task import OperatorWiring, singleton_spec
+
+        start = self._failover().starter(lease, keep, keep_bytes)
+        return lambda build: start(
+            [singleton_spec(name, OperatorWiring.of(name, build, outputs, afresh=afresh), state_bytes)]
+        )
+
+    def partitioned(
+        self,
+        name: str,
+        *,
+        route: Route[Any] | Mapping[Route[Any], Key],
+        by: Key = None,
+        partitions: int = 16,
+        outputs: Iterable[Route[Any]] | None = None,
+        lease: float = LEASE_S,
+        keep: str = "7d",
+        keep_bytes: int | None = None,
+        state_bytes: int = STATE_BYTES,
+        afresh: bool = False,
+    ) -> Callable[[Build], Work]:
+        """Like `singleton`, but with a graph for each partition of the keys. The partitions are spread over the declaring nodes.
+
+        Events with the same key reach the same partition, in order. Every partition gets all events of the other inputs.
+
+        :param route: the input to partition, or several inputs with the `by` of each
+        :param by: an expression, or a function of the value that returns a text or an int. None: the key of the event
+        :param partitions: 1 to 64. To change the number, pass `afresh=True`
+        :raises WiringError: also if the function does not read `route`
+        """
+        from meshfold.mesh.work.operators_task import OperatorWiring
+        from meshfold.mesh.work.shuffle import partitioned_specs
+
+        start = self._failover().starter(lease, keep, keep_bytes)
+        keys = {route: by} if isinstance(route, Route) else dict(route)
+        return lambda build: start(
+            partitioned_specs(
+                name, OperatorWiring.of(name, build, outputs, afresh=afresh), keys, partitions, state_bytes
+            )
+        )
+
+    def plan_join(
+        self,
+        name: str,
+        left: JoinInput,
+        right: JoinInput,
+        *,
+        within: EventDuration | None = None,
+        partitions: int = 16,
+        lease: float = LEASE_S,
+        keep: str = "7d",
+        keep_bytes: int | None = None,
+        state_bytes: int = STATE_BYTES,
+        afresh: bool = False,
+    ) -> MeshJoinPlan:
+        """Choose how to join two durable routes, like `graph.shapes.plan_join`. The plan runs as `partitioned` work.
+
+        :raises WiringError: if no kind of join is correct for the inputs
+        """
+        from meshfold.mesh.work.join import MeshJoinPlan
+
+        start = self._failover().starter(lease, keep, keep_bytes)
+        return MeshJoinPlan(name, left, right, within, partitions, state_bytes, start, afresh=afresh)
+
+    def queue(
+        self,
+        name: str,
+        jobs: Route[T],
+        descriptor: MailboxDescriptor | None = None,
+        *,
+        results: Route[Any] | None = None,
+        poison: Route[T] | None = None,
+        groups: Iterable[str] | None = None,
+        host: bool = True,
+        lease: float = LEASE_S,
+        keep: str = "7d",
+        keep_bytes: int | None = None,
+    ) -> WorkQueue[T]:
+        """Declare a mailbox for the events of a durable route, with consumers on any node.
+
+        It runs on one node at a time like a `singleton`, which describes `name`, `lease`, `keep` and the errors. A job is
+        delivered until it is acknowledged or becomes a dead letter. Its result is published once.
+
+        :param descriptor: None: `mpmc_unique` with a capacity of 1024. Jobs beyond the capacity wait in their route
+        :param results: the route for the values of `job.ack(result)`
+        :param poison: a route that gets a copy of each dead letter
+        :param groups: the consumer groups, each of which gets every job, even while it has no consumer. None: `consumers`, or
+            none for `mpmc_replicated`
+        :param host: whether the queue may run on this node. False needs only the grants of `WorkQueue.consumer`
+        :raises SchemaMismatch: if `poison` has another schema than `jobs`
+        """
+        from meshfold.mesh.work.queues.settings import QueueSettings
+
+        failover = self._failover()
+        settings = QueueSettings.of(name, jobs, descriptor, results, poison, groups)
+        return failover.queues.declare(settings, failover.starter(lease, keep, keep_bytes) if host else None)

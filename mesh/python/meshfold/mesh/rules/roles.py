@@ -1,0 +1,167 @@
+"""`MeshRules`: the roles of a mesh, the nodes that have them, and the grants that follow."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Final, NamedTuple
+
+from meshfold.core import escape_token
+from meshfold.core.model.registry import Action
+from meshfold.mesh.base.durations import duration_text
+from meshfold.mesh.protocol.site_names import LINK_PREFIX
+from meshfold.mesh.rules.verbs import ADMIN, SELF, Verb, capabilities_of
+from meshfold.security.capability import Capability, covers
+from meshfold.security.caveat import Caveat, CaveatKind
+from meshfold.security.grant import CAPS_MAX
+
+__all__ = ("NO_RULES", "GrantedRights", "MeshRules", "Right", "Role", "date_text")
+
+#: Bytes of the patterns in one grant. The rest of its 4096 is for the links of the chain.
+PATTERN_BYTES_MAX: Final = 2048
+
+
+class Right(NamedTuple):
+    """A verb and its target, as the file has them."""
+
+    verb: Verb
+    target: str
+
+    def capabilities(self, node: str) -> tuple[Capability, ...]:
+        """What the right allows a node. Raises as `capabilities_of`."""
+        parts = (escape_token(node) if part == SELF else part for part in self.target.split("/"))
+        return capabilities_of(self.verb, "/".join(parts))
+
+
+class GrantedRights(NamedTuple):
+    """What one grant of a node has to contain."""
+
+    capabilities: tuple[Capability, ...]
+    #: ms since 1970; None if they have no end
+    until_ms: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """One table of `[roles]`. Times are in ms since 1970."""
+
+    name: str
+    rights: tuple[Right, ...] = ()
+    #: names of nodes, in which `*` stands for any characters
+    nodes: tuple[str, ...] = ()
+    admin: bool = False
+    reads_since_ms: int | None = None
+    until_ms: int | None = None
+    store_bytes: int | None = None
+    dormant_after_ms: int | None = None
+
+    def has(self, node: str) -> bool:
+        """Whether a node has this role. The end of a link needs a name that begins with `link-`: a blind one must get no keys."""
+        is_link = node.startswith(LINK_PREFIX)
+        return any(fnmatchcase(node, name) and is_link == name.startswith(LINK_PREFIX) for name in self.nodes)
+
+    def holds_at(self, now_ms: int) -> bool:
+        """Whether the role has not ended."""
+        return self.until_ms is None or now_ms < self.until_ms
+
+    def capabilities(self, node: str) -> Iterator[Capability]:
+        """What the role allows a node."""
+        if self.admin:
+            yield ADMIN
+        for right in self.rights:
+            for capability in right.capabilities(node):
+                yield capability
+                if right.verb in ("reads", "runs") and self.reads_since_ms is not None:
+                    since = Caveat(CaveatKind.SINCE_MS, (self.reads_since_ms,))
+                    yield Capability(Action.REPLAY_READ, capability.pattern, (since,))
+
+    def phrases(self) -> Iterator[str]:
+        """What the role gives, in words, one thing at a time."""
+        until = "" if self.until_ms is None else f" until {date_text(self.until_ms)}"
+        if self.admin:
+            yield f"admin{until}"
+        for verb, target in self.rights:
+            yield f"{verb} {target}{until}"
+            if verb == "reads" and self.reads_since_ms is not None:
+                yield f"reads {target} since {date_text(self.reads_since_ms)}{until}"
+        if self.store_bytes is not None:
+            yield f"store {self.store_bytes / 10**6:g}MB"
+        if self.dormant_after_ms is not None:
+            yield f"dormant after {duration_text(self.dormant_after_ms)}"
+
+
+@dataclass(frozen=True, slots=True)
+class MeshRules:
+    """A valid file of rules. Make it with `parse_rules`."""
+
+    text: str = ""
+    roles: tuple[Role, ...] = ()
+    #: what is valid, but may not be meant
+    notes: tuple[str, ...] = ()
+
+    def roles_of(self, node: str) -> list[Role]:
+        """The roles of a node, also those that have ended."""
+        return [role for role in self.roles if role.has(node)]
+
+    def grants_of(self, node: str, now_ms: int) -> list[GrantedRights]:
+        """The grants that a node has to hold, beside that for the routes of its own name."""
+        by_end: dict[int | None, list[Capability]] = {}
+        for role in self.roles_of(node):
+            if role.holds_at(now_ms):
+                by_end.setdefault(role.until_ms, []).extend(role.capabilities(node))
+        return [
+            GrantedRights(capabilities, until_ms)
+            for until_ms, allowed in by_end.items()
+            for capabilities in _in_grants(_widest(allowed))
+        ]
+
+    def phrases_of(self, node: str, now_ms: int) -> list[str]:
+        """What the roles of a node give it, in words."""
+        roles = (role for role in self.roles_of(node) if role.holds_at(now_ms))
+        return list(dict.fromkeys(phrase for role in roles for phrase in role.phrases()))
+
+    def store_bytes(self, node: str) -> int | None:
+        """The largest `store` of a node's roles; None if none has one."""
+        sizes = (role.store_bytes for role in self.roles_of(node))
+        return max((size for size in sizes if size is not None), default=None)
+
+    def dormant_after_ms(self, node: str) -> int | None:
+        """The shortest `dormant_after` of a node's roles; None if none has one."""
+        times = (role.dormant_after_ms for role in self.roles_of(node))
+        return min((after_ms for after_ms in times if after_ms is not None), default=None)
+
+
+#: The rules of a mesh to which none were applied.
+NO_RULES: Final = MeshRules()
+
+
+def date_text(at_ms: int) -> str:
+    """Return a time in UTC as the file has it."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at_ms // 1000)).removesuffix("T00:00:00Z")
+
+
+def _widest(capabilities: Iterable[Capability]) -> list[Capability]:
+    """Those that no other one covers. They are sorted, so that moving a line of the file changes no grant."""
+    different = sorted(
+        set(capabilities), key=lambda right: (right.pattern, right.actions, repr(right.caveats))
+    )
+    return [
+        capability
+        for capability in different
+        if not any(other != capability and covers(other, capability) for other in different)
+    ]
+
+
+def _in_grants(capabilities: Iterable[Capability]) -> list[tuple[Capability, ...]]:
+    """Divide capabilities among as few grants as hold them."""
+    grants: list[list[Capability]] = []
+    size_bytes = 0
+    for capability in capabilities:
+        size_bytes += len(capability.pattern)
+        if not grants or len(grants[-1]) == CAPS_MAX or size_bytes > PATTERN_BYTES_MAX:
+            grants.append([])
+            size_bytes = len(capability.pattern)
+        grants[-1].append(capability)
+    return list(map(tuple, grants))

@@ -1,0 +1,91 @@
+"""`RulesLog`: the rules in force, which are one entry of the control log."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from meshfold.consensus import RaftLog
+from meshfold.core.errors import VersionConflict
+from meshfold.mesh.protocol.rules import Revision
+from meshfold.mesh.protocol.site_names import LINK_PREFIX
+from meshfold.mesh.rules import NO_RULES, GrantedRights, MeshRules, parse_rules
+from meshfold.mesh.voter.renewal_terms import RenewalTerms
+from meshfold.security import Grant
+
+__all__ = ("RulesLog",)
+
+RULES_KEY: Final = "rules"
+#: Nodes whose share of the store is remembered.
+NAMES_MAX: Final = 16_384
+#: A node without a role may use this part of the store.
+SMALL_SHARE_PARTS: Final = 64
+
+
+class RulesLog:
+    """The rules, as far as this voter has applied the log.
+
+    :param is_open: whether the mesh is open, so that a node needs no role to read, to lead and to store
+    """
+
+    def __init__(self, log: RaftLog, *, is_open: bool) -> None:
+        self._log = log
+        self.is_open = is_open
+        self._version = 0
+        self._revision = Revision()
+        self._rules = NO_RULES
+        #: by node: whether it has a role, and its `store`
+        self._shares: dict[str, tuple[bool, int | None]] = {}
+        #: counts the grants that were written while the rules changed, so that they are compared with them again
+        self.late_grants = 0
+
+    def _read(self) -> None:
+        saved = self._log.state.values.get(RULES_KEY)
+        if saved is not None and saved.version != self._version:
+            revision = msgspec.json.decode(saved.value, type=Revision)
+            self._rules = parse_rules(revision.text, f"revision {revision.revision} of the rules")
+            self._revision = revision
+            self._version = saved.version
+            self._shares.clear()
+
+    @property
+    def revision(self) -> Revision:
+        """The newest revision."""
+        self._read()
+        return self._revision
+
+    @property
+    def current(self) -> MeshRules:
+        """Its rules."""
+        self._read()
+        return self._rules
+
+    async def write(self, revision: Revision) -> None:
+        """Write the revision after the newest one. Raises as the log.
+
+        :raises VersionConflict: if another one was written meanwhile
+        """
+        follows = self.revision.revision + 1 == revision.revision
+        value = msgspec.json.encode(revision)
+        if not follows or await self._log.compare_and_set(RULES_KEY, value, self._version) is None:
+            raise VersionConflict(
+                "other rules were applied at the same time", fix="run `meshfold plan` again"
+            )
+
+    def gives(self, node: str, grant: Grant, terms: RenewalTerms, now_ms: int) -> bool:
+        """Whether a node has to hold a grant with these capabilities and terms."""
+        return GrantedRights(grant.capabilities, terms.until_ms) in self.current.grants_of(node, now_ms)
+
+    def store_limit_bytes(self, node: str, pool_bytes: int) -> tuple[int, bool]:
+        """Return how much of the store the rules let a node use, and whether a role says so. Called for each stored message."""
+        rules = self.current
+        if node not in self._shares:
+            if len(self._shares) >= NAMES_MAX:
+                self._shares.clear()
+            trusted = self.is_open or node.startswith(LINK_PREFIX) or bool(rules.roles_of(node))
+            self._shares[node] = trusted, rules.store_bytes(node)
+        trusted, size_bytes = self._shares[node]
+        if size_bytes is not None:
+            return size_bytes, True
+        return (pool_bytes if trusted else pool_bytes // SMALL_SHARE_PARTS), False

@@ -1,0 +1,242 @@
+"""The voters keep every node's grants equal to the rules, and a node can do nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from typing import Any
+
+import pytest
+from meshfold.core import Graph, Route, Schema, route
+from meshfold.core.errors import GrantDenied, KeyMissing
+from meshfold.core.writes import WriteBinding
+from meshfold.mesh import Node
+from meshfold.mesh.protocol.rules import RULES_APPLY, Revision, RulesText
+from meshfold.testing import SimulatedMesh
+from node_parts import control_of, parts_of
+
+RULES = """
+[roles.gateway]
+publishes = ["{self}/kiln/*"]
+store = "2MB"
+
+[roles.controller]
+reads = ["*/kiln/reading"]
+publishes = ["line-7/>"]
+runs = ["alarm", "jobs"]
+
+[roles.panel]
+reads = ["line-7/>"]
+calls = ["*/kiln/setpoint"]
+consumes = ["jobs"]
+leads = ["desk"]
+
+[nodes]
+gateway = ["gw-*"]
+controller = ["ctl-1", "ctl-2"]
+panel = ["panel"]
+"""
+WITHOUT_READING = RULES.replace('reads = ["*/kiln/reading"]', "")
+ALARMS = route("line-7", "alarms", "hot", schema=Schema.int())
+
+pytestmark = pytest.mark.mesh(rules=RULES)
+
+
+def reading(gateway: str) -> Route[int]:
+    return route(gateway, "kiln", "reading", schema=Schema.int())
+
+
+def values_at(node: Node, r: Route[int]) -> list[int]:
+    values: list[int] = []
+    node.graph.observe(r, lambda event: values.append(event.value))
+    return values
+
+
+async def grants_by_rules(mesh: SimulatedMesh, name: str) -> list[dict[str, Any]]:
+    grants = (await mesh.command("grant ls --json")).json["grants"]
+    return [
+        row for row in grants if row["subject"] == name and row["source"] == "rules" and not row["revoked"]
+    ]
+
+
+async def test_a_star_reads_routes_that_appear_later_and_gives_no_key_of_their_neighbours(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    controller = await mesh.start("ctl-1")
+    values = values_at(controller, reading("gw-1"))
+    controller.read(reading("gw-1"))
+    gateway = await mesh.start("gw-1")
+    await gateway.share(reading("gw-1")).ready()
+    await mesh.advance(2)
+    gateway.graph.publish(reading("gw-1"), 1)
+    await mesh.command("key rotate '>'")
+    await mesh.advance(1)
+    gateway.graph.publish(reading("gw-1"), 2)
+    await mesh.until(lambda: values == [1, 2])
+
+    recipe = route("gw-1", "kiln", "recipe", schema=Schema.int())
+    with pytest.raises(GrantDenied, match=r'add `reads = \["gw-1/kiln/recipe"\]` to a role of ctl-1'):
+        await controller.read(recipe).ready()
+    # A controller that lies names the route all the same.
+    parts = parts_of(controller)
+    parts.trust.wildcard_routes._named[recipe.address] = None
+    parts.presence.credentials.refresh_soon()
+    await mesh.advance(1)
+    for key_class in "mdx":
+        with pytest.raises(KeyMissing):
+            parts.sealing.keyring.key_for(key_class, recipe.addr, parts.me.clock.now_ms())
+    assert not [
+        path for _, path, _ in parts.sealing.keyring.held() if path == recipe.addr.tokens[: len(path)]
+    ]
+
+
+async def test_each_verb_is_enough_for_what_it_names(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    setpoint = WriteBinding.logical("gw-1", "kiln", "setpoint", schema=Schema.int())
+
+    def alarm(graph: Graph) -> None:
+        graph.pipe(reading("gw-1")).map(lambda value: value + 1).into(ALARMS, name="hot")
+
+    async def controller_app(node: Node, stop: asyncio.Event) -> None:
+        node.singleton("alarm")(alarm)
+        node.queue("jobs", ALARMS)
+
+    gateway, _, panel = await mesh.start("gw-1", ("ctl-1", controller_app), "panel")
+    gateway.graph.writes.bind(setpoint).device(lambda value: value)
+    await gateway.share(setpoint.request).ready()
+    await gateway.share(reading("gw-1"), contract="at_least_once").ready()
+    await mesh.advance(5)
+    gateway.graph.publish(reading("gw-1"), 1)
+    async with asyncio.timeout(60), panel.queue("jobs", ALARMS, host=False).consumer() as consumer:
+        job = await anext(aiter(consumer))
+        assert job.value == 2
+        job.ack()
+    assert (await panel.request(setpoint.request, 900)).value == 900
+    await panel.election("desk").campaign()
+    assert (await mesh.status()).problems == []
+    usage = (await mesh.command("store usage --json")).json
+    assert [row["limit_bytes"] for row in usage["nodes"] if row["node"] == "gw-1"] == [2 * 10**6]
+
+
+async def test_a_node_without_a_role_has_its_own_routes_and_a_small_share(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    stranger = await mesh.start("stranger")
+    own = await stranger.share(reading("stranger"), contract="at_least_once").ready()
+    stranger.graph.publish(reading("stranger"), 1)
+    await own.reached("durable")
+    await mesh.advance(2)
+    usage = (await mesh.command("store usage --json")).json
+    assert [row["limit_bytes"] for row in usage["nodes"]] == [usage["pool_bytes"] // 64]
+    with pytest.raises(GrantDenied):
+        await stranger.read(ALARMS).ready()
+    with pytest.raises(GrantDenied, match=r'leads = \["desk"\]'):
+        await stranger.election("desk").campaign()
+    with pytest.raises(GrantDenied, match="admin = true"):
+        await stranger.query(RULES_APPLY, RulesText(""))
+
+
+@pytest.mark.mesh(voters=("a", "b", "c"))
+async def test_a_right_that_is_taken_away_ends_with_its_keys_and_the_others_are_not_interrupted(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+
+    async def counting(node: Node, stop: asyncio.Event) -> None:
+        await node.share(ALARMS).ready()
+        for number in itertools.count():
+            node.graph.publish(ALARMS, number)
+            await asyncio.sleep(0.05)
+
+    controller, panel, _ = await mesh.start(("ctl-1", counting), "panel", "ctl-2")
+    await mesh.stop("ctl-2")
+    alarms = values_at(panel, ALARMS)
+    await panel.read(ALARMS).ready()
+    controller.read(reading("gw-1"))
+    await mesh.advance(2)
+    parts = parts_of(controller)
+    parts.sealing.keyring.key_for("d", reading("gw-1").addr, parts.me.clock.now_ms())
+
+    applied = (await mesh.apply(WITHOUT_READING)).out
+    assert "ctl-1, ctl-2\n  - reads */kiln/reading\nnew keys for >\napplied revision 2" in applied
+    await mesh.advance(5)
+    with pytest.raises(KeyMissing):
+        parts.sealing.keyring.key_for("d", reading("gw-1").addr, parts.me.clock.now_ms())
+    assert alarms == list(range(alarms[0], alarms[-1] + 1))
+    assert alarms[-1] >= controller.graph.latest(ALARMS).value - 2  # type: ignore[union-attr]  # it has published
+    assert len(list(mesh.folder("ctl-1").glob("*.grant*"))) == 2
+
+    returned = await mesh.restart("ctl-2")
+    with pytest.raises(GrantDenied):
+        await returned.read(reading("gw-1")).ready()
+    assert len(await grants_by_rules(mesh, "ctl-2")) == 1
+
+
+async def test_apply_fails_if_the_mesh_has_changed_since_the_plan(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    await mesh.start("ctl-1")
+    await mesh.command("grant issue ctl-1 'press/>' --action META_READ")
+    file = mesh.root_key.with_name("next.toml")
+    file.write_text(WITHOUT_READING)
+    plan = (await mesh.command(f"plan {file} --json")).json
+    (change,) = plan["changes"]
+    assert change == {
+        "members": ["ctl-1"],
+        "future": ["ctl-2"],
+        "gains": [],
+        "loses": ["reads */kiln/reading"],
+    }
+    assert [grant["subject"] for grant in plan["temporary"]] == ["ctl-1"]
+
+    await mesh.start("ctl-2")
+    assert "changed since" in (await mesh.command(f"apply {file}", check=False)).err
+    assert (await mesh.command("export")).out == RULES
+    await mesh.command(f"plan {file}")
+    for _ in range(2):
+        assert (await mesh.command(f"apply {file} --json")).json["revision"] == 2
+    (grant,) = await grants_by_rules(mesh, "ctl-1")
+    assert "rules.toml" in (await mesh.command(f"grant revoke {grant['id']}", check=False)).err
+
+
+async def test_the_next_start_of_the_voter_finishes_an_apply(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    await mesh.start("ctl-1")
+    (before,) = await grants_by_rules(mesh, "ctl-1")
+    hub = mesh.node("hub")
+    assert hub is not None
+    await control_of(hub).rules.write(Revision(2, WITHOUT_READING))
+    mesh.kill("hub")
+    await mesh.restart("hub")
+    await mesh.advance(5)
+    (after,) = await grants_by_rules(mesh, "ctl-1")
+    assert after["id"] != before["id"]
+
+
+@pytest.mark.mesh(grace="7d", rules=RULES.replace("[roles.panel]", "[roles.panel]\nuntil = 2030-02-15"))
+async def test_a_rule_is_renewed_until_its_end(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    await mesh.start("panel")
+    for days, code in ((44, 0), (2, 1)):
+        for name in ("panel", "hub"):
+            await mesh.stop(name)
+        await mesh.skip(f"{days}d")
+        await mesh.start("hub", "panel")
+        assert (await mesh.command("grant explain panel line-7/alarms/hot", check=False)).code == code
+
+
+async def test_retiring_a_node_ends_its_lease_and_names_the_token_that_is_still_open(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    panel = await mesh.start("panel")
+    await panel.election("desk").campaign(lease=5)
+    token = (await mesh.command("invite panel --json")).json["id"]
+    await mesh.command("invite other")
+    await mesh.advance(6)
+    retired = (await mesh.command("node retire panel")).out
+    await mesh.advance(8)
+    assert retired.count("--withdraw") == 1
+    assert f"meshfold invite --withdraw {token[:16]}" in retired
+    assert (await mesh.command("leader desk --json", check=False)).json["leader"] is None

@@ -1,0 +1,140 @@
+"""A node reads what was stored since it got its right, over any number of key rotations. Earlier events need REPLAY_READ."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from meshfold.core import Schema, route
+from meshfold.core.errors import FrameRejected, GrantDenied
+from meshfold.mesh import Node
+from meshfold.mesh.protocol.keys import EARLIER_KEY, FetchEarlierKey
+from meshfold.security.epochs import ZERO
+from meshfold.testing import SimulatedMesh
+from node_parts import control_of, parts_of
+from storing import COUNTS, collect, store, values
+
+SETPOINT = route("edge", "line", "setpoint", schema=Schema.int())
+READER = """
+[roles.office]
+reads = ["*/line/*"]
+{more}
+[nodes]
+office = ["office"]
+"""
+
+
+async def rotate(mesh: SimulatedMesh, pattern: str = ">") -> None:
+    await mesh.command(f"key rotate '{pattern}'")
+    await mesh.advance(1)
+
+
+@pytest.mark.mesh(rules=READER.format(more=""))
+async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_across_rotations(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    edge, _ = await mesh.start("edge", "office")
+    await mesh.stop("office")
+    shared = edge.share(COUNTS, contract="at_least_once", keep="forever")
+    for number, pattern in enumerate((">", COUNTS.text, "read.logical.edge.>")):
+        await store(edge, shared, [number])
+        await rotate(mesh, pattern)
+    await store(edge, shared, [3])
+    # Other rules replace its grant, and keep its right.
+    await mesh.apply(READER.format(more='calls = ["edge/line/mode"]'))
+    await mesh.advance(3)
+    for name in ("edge", "hub"):
+        await mesh.stop(name)
+    await mesh.skip("35d")
+    await mesh.start("hub")
+    office = await mesh.start("office")
+    counts = collect(office)
+    office.read(COUNTS, name="billing")
+    await mesh.until(lambda: len(counts) == 4)
+    assert values(counts) == [0, 1, 2, 3]
+
+
+@pytest.mark.mesh(rules=READER.format(more=""))
+async def test_a_new_reader_begins_behind_what_was_stored_before_its_right(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    edge = await mesh.start("edge")
+    shared = edge.share(COUNTS, contract="at_least_once")
+    setpoints = edge.share(SETPOINT, contract="latest")
+    await store(edge, shared, [1])
+    await store(edge, setpoints, [900])
+    await mesh.advance(3)
+    await mesh.stop("edge")
+    await rotate(mesh)
+    office = await mesh.start("office")
+    # The values of a `latest` route would be wrong without their beginning.
+    with pytest.raises(GrantDenied, match="reads_since = 2030-01-01"):
+        await office.read(SETPOINT, contract="latest").ready()
+    edge = await mesh.start("edge")
+    await store(edge, edge.share(COUNTS, contract="at_least_once"), [2])
+    await rotate(mesh)
+    counts = collect(office)
+    bridge = office.read(COUNTS, since="first")
+    await mesh.until(lambda: counts)
+    assert (values(counts), bridge.counters["dropped"]) == ([2], {"epoch_unknown": 1})
+
+    await mesh.apply(READER.format(more="reads_since = 2030-01-01"))
+    office = await mesh.restart("office")
+    counts = collect(office)
+    office.read(COUNTS, since="first")
+    await mesh.until(lambda: values(counts) == [1, 2])
+
+
+async def test_a_right_that_had_a_break_begins_again_and_its_reader_stops_at_the_break(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    edge, office = await mesh.start("edge", "office")
+    shared = edge.share(COUNTS, contract="at_least_once")
+    office.read(COUNTS, name="billing")
+    await store(edge, shared, [1])
+    await shared.reached("stored")
+    grants = list(parts_of(office).me.grants)
+    await mesh.stop("office")
+    for grant_hash in grants:
+        await mesh.command(f"grant revoke {grant_hash.hex()}")
+    await store(edge, shared, [2])
+    await rotate(mesh)
+    await mesh.command(f"grant issue office {COUNTS.text} --action META_READ --action PAYLOAD_OPEN")
+    await store(edge, shared, [3])
+    office = await mesh.start("office")
+    counts = collect(office)
+    with pytest.raises(GrantDenied, match="stored before it got its right"):
+        await office.read(COUNTS, name="billing").ready()
+    await mesh.command(f"grant issue office {COUNTS.text} --action REPLAY_READ")
+    await mesh.until(lambda: values(counts) == [2, 3])
+
+    async def ask(node: Node, address: str, epochs: tuple[int, ...]) -> str:
+        return (await node.query(EARLIER_KEY, FetchEarlierKey(address, epochs, payloads=True))).result
+
+    current = parts_of(edge).sealing.keyring.epochs.timeline(COUNTS.addr.tokens)[-1][1]
+    assert await ask(office, COUNTS.address, current) == "not_ended"
+    with pytest.raises(GrantDenied):
+        await ask(office, SETPOINT.address, ZERO)
+
+
+async def test_a_node_whose_key_packet_fails_does_not_hold_up_the_others(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    _, edge = await mesh.start("archive", "edge")
+    hub = mesh.node("hub")
+    assert hub is not None
+    tree = control_of(hub).policy_store.tree
+    packet = tree.packet
+
+    def fails_for_the_archive(*arguments: Any, **options: Any) -> bytes:
+        if arguments[2].name == "archive":
+            raise FrameRejected("limit", "too many keys")
+        return packet(*arguments, **options)
+
+    monkeypatch.setattr(tree, "packet", fails_for_the_archive)
+    await rotate(mesh)
+    assert any(vector[0] == 1 for _, _, vector in parts_of(edge).sealing.keyring.held())

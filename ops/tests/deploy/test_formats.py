@@ -1,0 +1,226 @@
+"""Every format on disk has a version. A newer one is refused, and left as it is."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from meshfold.consensus import Fence, Token
+from meshfold.core import Graph, Schema, route
+from meshfold.core.actors import Actor, In, Network, Out, Tick
+from meshfold.core.errors import NewerFormat, StoreDamaged
+from meshfold.core.formats import VERSION_FILE, Format
+from meshfold.core.operators.checkpoint import restore_checkpoint, save_checkpoint
+from meshfold.core.stores import EventLog, Keyspace
+from meshfold.core.stores.keyspace import VERSION_KEY
+from meshfold.core.writes.kept import KeptWrites
+from meshfold.mesh import Node
+from meshfold.mesh.member.enrolment.backup_file import create_backup, open_backup
+from meshfold.mesh.member.enrolment.init_mesh import init_mesh
+from meshfold.mesh.node.recording import _parts
+from meshfold.mesh.sites import invitation
+from meshfold.mesh.sites.folder import LinkFolder
+from meshfold.mesh.sites.journal import open_journal
+from meshfold.mesh.sites.rules import Rules
+from meshfold.mesh.store.local_store import LocalStore
+from meshfold.mesh.store.operator_states import OperatorStates
+from meshfold.mesh.store.row_log import Row
+from meshfold.ops.cli.app import command_tree
+from meshfold.ops.packs import Packs, build_pack
+from meshfold.testing import SimulatedMesh
+from msgspec import msgpack
+from packing import network_source
+from separate_folders import LOCK
+
+COUNTS = route("hub", "line", "counts", schema=Schema.int())
+#: Writes something into a folder, and returns the ways to open it.
+Writer = Callable[[Path], list[Callable[[], object]]]
+
+
+def command(*words: object) -> Callable[[], object]:
+    return lambda: command_tree()(list(map(str, words)), standalone_mode=False)
+
+
+def new_mesh(folder: Path) -> list[Callable[[], object]]:
+    made = init_mesh(folder, LOCK, mesh="plant", voters=["hub"], url="nats://127.0.0.1:4222")
+    (folder / "voter").mkdir()
+    return [
+        lambda: Node.open("hub", context=made.context.path),
+        lambda: init_mesh(folder, LOCK, mesh="plant", voters=["hub"], url=made.context.url, if_missing=True),
+        command("invite", "edge", "--context", made.context.path),
+        command("backup", folder / "copy", "--dir", folder),
+    ]
+
+
+def backup(folder: Path) -> list[Callable[[], object]]:
+    new_mesh(folder)
+    raw = create_backup(folder, 0)
+    return [lambda: open_backup(raw, LOCK, "file")]
+
+
+def link_folder(folder: Path) -> list[Callable[[], object]]:
+    made = init_mesh(folder, LOCK, mesh="plant", voters=["hub"], url="nats://127.0.0.1:4222")
+    invitation.invite(made.context, "bergen", "nats://127.0.0.1:4223", Rules())
+    return [lambda: LinkFolder(folder, "bergen"), lambda: LinkFolder.all(folder)]
+
+
+def link_journal(folder: Path) -> list[Callable[[], object]]:
+    def use() -> None:
+        with open_journal(folder / "journal.db"):
+            pass
+
+    use()
+    return [use]
+
+
+def local_store(folder: Path) -> list[Callable[[], object]]:
+    async def use() -> None:
+        store = LocalStore(folder / "durable.db")
+        try:
+            await store.write([Row("route", 1, 0, 1, b"frames")], {"position": b"7"})
+        finally:
+            await store.close()
+
+    asyncio.run(use())
+    return [lambda: asyncio.run(use())]
+
+
+def operator_states(folder: Path) -> list[Callable[[], object]]:
+    data = OperatorStates(Graph()).dump()
+    return [lambda: OperatorStates(Graph()).load(data)]
+
+
+def recording(folder: Path) -> list[Callable[[], object]]:
+    (folder / "recording").write_bytes(b"MFR%d anything" % Format.RECORDING.version)
+    return [lambda: list(_parts(folder / "recording", COUNTS))]
+
+
+def event_log(folder: Path) -> list[Callable[[], object]]:
+    graph = Graph()
+    with EventLog(folder, COUNTS) as log:
+        graph.observe(COUNTS, log.append)
+        graph.publish(COUNTS, 1)
+    (segment,) = folder.glob("*.log")
+    segment.write_bytes(segment.read_bytes().replace(b"MFLOG001", b"MFLOG%03d" % Format.EVENT_LOG.version))
+    return [lambda: EventLog(folder, COUNTS), lambda: EventLog(folder, COUNTS, mode="read")]
+
+
+def fence(folder: Path) -> list[Callable[[], object]]:
+    Fence(folder / "fence").admit(Token("line", 1))
+    return [lambda: Fence(folder / "fence").admit(Token("line", 2))]
+
+
+def packs_folder(folder: Path) -> list[Callable[[], object]]:
+    Packs(folder / "packs").load(build_pack(network_source(folder / "source"), folder), unsigned=True)
+    return [lambda: Packs(folder / "packs")]
+
+
+def in_keyspace(write: Callable[[Keyspace], object], read: Callable[[Keyspace], object]) -> Writer:
+    def writer(folder: Path) -> list[Callable[[], object]]:
+        def use(action: Callable[[Keyspace], object]) -> None:
+            with Keyspace(folder / "keyspace") as store:
+                action(store)
+
+        use(write)
+        return [lambda: use(read)]
+
+    return writer
+
+
+class Echo(Actor):
+    value = In[int](int)
+    echo = Out[int](int)
+
+    def run(self, tick: Tick[None]) -> None:
+        tick.done()
+
+
+def run_network(store: Keyspace) -> None:
+    network = Network(Graph(), "line", store=store)
+    network.add("echo", Echo())
+    network.start()
+    network.close()
+
+
+WRITERS: dict[Format, Writer] = {
+    Format.STATE_FOLDER: new_mesh,
+    Format.AUTHORITY_FOLDER: new_mesh,
+    Format.LOCAL_STORE: local_store,
+    Format.OPERATOR_STATES: operator_states,
+    Format.LINK_FOLDER: link_folder,
+    Format.LINK_JOURNAL: link_journal,
+    Format.BACKUP: backup,
+    Format.RECORDING: recording,
+    Format.EVENT_LOG: event_log,
+    Format.FENCE: fence,
+    Format.PACKS_FOLDER: packs_folder,
+    Format.KEYSPACE: in_keyspace(
+        lambda store: store.put(VERSION_KEY, bytes([Format.KEYSPACE.version])), lambda store: None
+    ),
+    Format.CHECKPOINT: in_keyspace(
+        lambda store: save_checkpoint(Graph(name="line"), store),
+        lambda store: restore_checkpoint(Graph(name="line"), store),
+    ),
+    Format.GUARDED_WRITE: in_keyspace(
+        lambda store: store.put(
+            ("guarded", "line", "write", 1), msgpack.encode({"version": Format.GUARDED_WRITE.version})
+        ),
+        lambda store: KeptWrites(store, "line").load(Graph(), {}),
+    ),
+    Format.NETWORK_STORE: in_keyspace(run_network, run_network),
+}
+
+
+def contents(folder: Path) -> dict[object, object]:
+    """Return all files. Of a keyspace only the entries count, because its file notes each opening."""
+    files: dict[object, object] = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    if files.pop(folder / "keyspace", None):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Format.KEYSPACE, "_value_", ("keyspace", 99))
+            with Keyspace(folder / "keyspace") as store:
+                files["entries"] = list(store.scan())
+    return files
+
+
+@pytest.mark.parametrize("form", [form for form in Format if form != Format.CONTROL_LOG], ids=str)
+def test_a_newer_format_is_refused_and_left_untouched(form: Format, tmp_path: Path) -> None:
+    with pytest.MonkeyPatch.context() as next_release:
+        next_release.setattr(form, "_value_", (form.title, form.version + 1))
+        openers = WRITERS[form](tmp_path)
+    before = contents(tmp_path)
+    for opener in openers:
+        with pytest.raises(NewerFormat, match=f"{form.title}.*upgrade Meshfold") as caught:
+            opener()
+        assert (caught.value.version, caught.value.supported) == (form.version + 1, form.version)
+        assert contents(tmp_path) == before
+
+
+async def test_a_newer_control_log_is_neither_run_nor_repaired(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    await mesh.stop("hub")
+    folder = mesh.folder("hub")
+    (version,) = folder.glob(f"voter/*/{VERSION_FILE}")
+    version.write_text("2")
+    before = contents(folder / "voter")
+    mesh.allow_failures("newer Meshfold")
+    with contextlib.suppress(NewerFormat):
+        await mesh.restart("hub")
+    assert isinstance(mesh.exit_error("hub"), NewerFormat)
+    for repair in (
+        f"recover {folder} --recover-to 0",
+        f"voter rebuild --dir {folder} --key-file {mesh.root_key} --yes",
+    ):
+        refused = await mesh.command(repair, check=False)
+        assert refused.code == 2 and "a newer Meshfold has written the control log" in refused.err
+    assert contents(folder / "voter") == before
+    version.write_text("1")
+    await mesh.restart("hub")
+
+
+def test_a_version_that_is_no_number_is_damage(tmp_path: Path) -> None:
+    (tmp_path / VERSION_FILE).write_text("two")
+    with pytest.raises(StoreDamaged, match="number of a version"):
+        Format.STATE_FOLDER.check_folder(tmp_path)

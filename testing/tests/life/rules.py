@@ -1,0 +1,49 @@
+"""The rules of the plant. Each node may do what its app does, and nothing else."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+
+from testing.tests.life.model.history import QUEUE, SUMMARIES, TOTALS
+from testing.tests.life.records import LINE
+from testing.tests.life.world import CONTROL
+
+
+def plant_rules(writers: Iterable[str] = ("worker-*",)) -> str:
+    """Return the text of `rules.toml`.
+
+    :param writers: the workers that may write the setpoint
+    """
+    return f"""
+[roles.gateway]
+publishes = ["{LINE}/kiln/reading"]
+serves = ["{LINE}/kiln/setpoint"]
+
+[roles.worker]
+reads = ["*/kiln/reading", "{LINE}/kiln/limit"]
+publishes = ["{LINE}/results/*"]
+runs = ["{SUMMARIES}", "{TOTALS}", "{QUEUE}"]
+leads = ["{CONTROL}"]
+
+[roles.writer]
+calls = ["*/kiln/setpoint"]
+
+[roles.office]
+reads = ["{LINE}/>"]
+publishes = ["{LINE}/kiln/limit"]
+
+[roles.visitor]
+reads = ["*/kiln/reading"]
+
+[nodes]
+gateway = ["gw-*", "script-*"]
+worker = ["worker-*"]
+writer = {json.dumps(list(writers))}
+office = ["office"]
+visitor = ["visitor-*"]
+
+[[checks]]
+role = "visitor"
+cannot = {{ publish = ">", call = ">", lead = "*" }}
+"""
