@@ -93,7 +93,6 @@ nav:
       - reference/api/core.actors.md
       - reference/api/core.errors.md
       - reference/api/core.manifest.md
-      - reference/api/core.ports.md
       - reference/api/core.query.md
       - reference/api/core.sensors.md
       - reference/api/core.stores.md
@@ -102,6 +101,7 @@ nav:
       - reference/api/ops.packs.md
       - reference/api/security.md
       - reference/api/testing.md
+      - reference/api/returned.md
   - Reference:
       - reference/commands.md
       - reference/chart-values.md

@@ -17,6 +17,12 @@ import public_api
 ROOT = Path(__file__).resolve().parent.parent
 FOLDER = ROOT / "docs/reference/api"
 EXAMPLES_MAX = 2
+#: Members that only Meshfold itself uses.
+HIDDEN = {"Node.after_fork_in_child", "Node.transport"}
+RETURNED_ABOUT = """# Types that calls return
+
+A program gets these from a call or an attribute, such as `graph.flow`, and does not make them. For an annotation, import one
+from the package that its section names."""
 
 
 def packages() -> dict[str, dict[str, Any]]:
@@ -26,6 +32,24 @@ def packages() -> dict[str, dict[str, Any]]:
         for package, init in sorted(public_api.packages(ROOT))
         if (names := public_api.exported(init))
     }
+
+
+def returned() -> dict[str, dict[str, Any]]:
+    """Return the returned types of each package by name."""
+    public = {id(thing) for things in packages().values() for thing in things.values()}
+    types: dict[str, dict[str, Any]] = {}
+    for package, init in sorted(public_api.packages(ROOT)):
+        for name in public_api.returned(package, init):
+            thing = getattr(importlib.import_module(package), name)
+            if id(thing) not in public:
+                types.setdefault(package, {})[name] = thing
+    return types
+
+
+def documented() -> dict[str, Any]:
+    """Return all that the reference describes, by name."""
+    groups = [*returned().values(), *packages().values()]
+    return {name: thing for things in groups for name, thing in things.items()}
 
 
 def programs() -> Iterator[tuple[str, str]]:
@@ -103,7 +127,11 @@ def members(kind: type) -> Iterator[tuple[str, Any]]:
     for name in sorted({name for base in ours for name in vars(base) if not name.startswith("_")}):
         member = getattr(kind, name, None)
         attribute = isinstance(member, property | cached_property) or inspect.isgetsetdescriptor(member)
-        if (attribute or inspect.isroutine(member)) and member.__doc__:
+        if (
+            (attribute or inspect.isroutine(member))
+            and member.__doc__
+            and f"{kind.__name__}.{name}" not in HIDDEN
+        ):
             yield name, member
 
 
@@ -137,6 +165,15 @@ def pages() -> dict[str, str]:
         parts = [part for name in sorted(things) for part in section(name, things[name]) if part]
         texts[file] = "\n\n".join([f"# {package}", about, *parts]) + "\n"
         texts["index.md"] += f"- [{package}]({file}): {' '.join(about.split(chr(10) * 2)[0].split())}\n"
+    parts = [RETURNED_ABOUT]
+    for package, things in returned().items():
+        for name, thing in things.items():
+            title, *rest = section(name, thing)
+            parts += [title, f"In `{package}`.", *filter(None, rest)]
+    texts["returned.md"] = "\n\n".join(parts) + "\n"
+    texts["index.md"] += (
+        "- [Types that calls return](returned.md): rows of queries, descriptions, and the parts of a graph.\n"
+    )
     return texts
 
 

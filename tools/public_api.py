@@ -1,7 +1,8 @@
 """Write the list of public names, or check it with `--check`.
 
 The list has one line for each name, so that a review shows every name that is added or removed. Public names are those in the
-`__all__` of a package.
+`__all__` of a package: what a program constructs, calls, subclasses or catches. A type that programs only get from a call is
+*returned*. Its package imports it without listing it, so that it can be used in annotations.
 """
 
 from __future__ import annotations
@@ -17,6 +18,12 @@ LIST = Path("docs/public-api.txt")
 PACKAGES = ("core", "security", "consensus", "mesh", "ops", "testing")
 #: Packages that only Meshfold itself imports from.
 INTERNAL = re.compile(r"meshfold\.(core\.(schema|actors\.)|mesh\.|testing\.|ops(?!\.packs$))")
+#: These packages also import what only `meshfold.mesh` uses, so their returned types are named here.
+RETURNED = {
+    "meshfold.consensus": ["Leadership", "Leading", "Lease", "Sink"],
+    "meshfold.security": ["Grant"],
+}
+NAMES_MAX = 200
 
 
 def packages(root: Path) -> Iterator[tuple[str, Path]]:
@@ -36,6 +43,19 @@ def exported(init: Path) -> list[str]:
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
             return [str(name) for name in ast.literal_eval(node.value)]
     return []
+
+
+def returned(package: str, init: Path) -> list[str]:
+    """Return the names of the returned types of a package."""
+    if package in RETURNED or package == "meshfold.core.errors":
+        return RETURNED.get(package, [])
+    return sorted(
+        alias.name
+        for node in ast.walk(ast.parse(init.read_text("utf-8")))
+        if isinstance(node, ast.ImportFrom) and node.module != "meshfold.core.errors"
+        for alias in node.names
+        if alias.asname == alias.name and not alias.name.isupper()
+    )
 
 
 def names(root: Path = ROOT) -> list[str]:

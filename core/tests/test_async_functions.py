@@ -12,7 +12,7 @@ from meshfold.core import Graph, Retry, Schema, route
 from meshfold.core.errors import WiringError
 from meshfold.core.middleware import Layer, Middleware
 from meshfold.core.operators.pipeline import Pipeline
-from meshfold.core.sensors import ManagedRunLoop, RetryLoop
+from meshfold.core.sensors import ManagedRunLoop
 
 AMOUNTS = route("shop", "sales", "amount", schema=Schema.int())
 APPROVED = route("shop", "sales", "approved", schema=Schema.int())
@@ -104,7 +104,7 @@ class AsyncHook(Middleware):
 PLACES: dict[str, Callable[[Graph, Any], object]] = {
     "mapper": lambda _, function: Schema.int(version=2).accepts(Schema.int(), function),
     "run loop": lambda _, function: ManagedRunLoop(function, 1.0),
-    "retry loop": lambda _, function: RetryLoop(Retry(1)).call(function),
+    "retry": lambda _, function: Retry(1).call(function),
     "audit": lambda graph, function: graph.access.audit_to(function),
     "tap": lambda graph, function: graph.links.tap(AMOUNTS, on_ready=function),
     "hook": lambda graph, _: Layer(graph, AsyncHook()),

@@ -27,7 +27,6 @@ from meshfold.core.sensors import (
     ManagedRunLoop,
     PeripheralAdapter,
     ReactiveSensorSource,
-    RetryLoop,
     SensorHealthWatchdog,
     SequenceCounter,
     ThresholdFilter,
@@ -98,13 +97,13 @@ def test_delays_grow_up_to_their_limit_and_ctrl_c_is_not_swallowed() -> None:
         with pytest.raises(WiringError):
             Retry(**bad)
 
-    def interrupted() -> None:
+    def interrupted() -> float:
         raise KeyboardInterrupt
 
-    loop = RetryLoop(Retry(), ManualClock())
+    source = LocalSensorSource(Graph(), temperature, interrupted, clock=ManualClock())
     with pytest.raises(KeyboardInterrupt):
-        loop.call(interrupted)
-    assert loop.failures == 0
+        source.poll()
+    assert source.failures == 0
 
 
 @pytest.mark.covers("M125")

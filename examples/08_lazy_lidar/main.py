@@ -1,6 +1,7 @@
 """Publish the metadata of LiDAR scans, and load the points only when a reader opens them. Needs: nothing."""
 
-from meshfold.core import Event, Graph, PayloadGone, Schema, route
+from meshfold.core import Event, Graph, Schema, route
+from meshfold.core.errors import PayloadGone
 from meshfold.core.payloads.lazy import LazyPayloadSource
 
 scans = route("lidar-1", "scan", "points", schema=Schema.bytes(), layer="bulk")

@@ -1,6 +1,7 @@
 """A counter that reads its own output: a feedback loop that runs once per epoch. Needs: nothing."""
 
-from meshfold.core import Graph, Schema, WiringError, route
+from meshfold.core import Graph, Schema, route
+from meshfold.core.errors import WiringError
 from meshfold.core.writes import ReadThenWriteNextEpochStep
 
 count = route("line-7", "counter", "count", schema=Schema.int())

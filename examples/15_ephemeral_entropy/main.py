@@ -2,7 +2,8 @@
 
 import random
 
-from meshfold.core import Graph, ManualClock, Schema, WiringError, route
+from meshfold.core import Graph, ManualClock, Schema, route
+from meshfold.core.errors import WiringError
 
 clock = ManualClock()
 graph = Graph(clock=clock)

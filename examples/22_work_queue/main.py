@@ -3,8 +3,8 @@
 import tempfile
 from pathlib import Path
 
-from meshfold.core import Graph
-from meshfold.core.actors import Actor, In, Network, Out, Retry, Tick
+from meshfold.core import Graph, Retry
+from meshfold.core.actors import Actor, In, Network, Out, Tick
 from meshfold.core.stores import Keyspace
 
 offline = {"printer-3"}

@@ -9,7 +9,7 @@ import sys
 import meshfold as mf
 import pytest
 from meshfold import core, mesh
-from meshfold.core import actors
+from meshfold.core import actors, errors
 
 LOADED = "import sys; print(*(name for name in sys.modules if name.startswith(('meshfold.', 'nats'))))"
 
@@ -23,7 +23,7 @@ def loaded_by(code: str) -> list[str]:
 def test_each_name_is_a_public_name_of_its_package() -> None:
     assert len(mf.__all__) <= 40
     for name in mf.__all__:
-        homes = [package for package in (core, actors, mesh) if name in package.__all__]
+        homes = [package for package in (core, actors, errors, mesh) if name in package.__all__]
         assert homes and all(getattr(home, name) is getattr(mf, name) for home in homes), name
         assert name in dir(mf)
 

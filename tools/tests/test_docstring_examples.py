@@ -1,6 +1,6 @@
 """The examples in docstrings run and print what they show. Most methods of `Graph` and `Pipeline` have one.
 
-Every example begins with the names of `meshfold.core` and `meshfold.core.actors`, a new graph named `graph`, and the routes below.
+Every example begins with the names of `meshfold.core`, its actors and its errors, a new graph named `graph`, and the routes below.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 import api_pages
 import pytest
 from meshfold import core
-from meshfold.core import Graph, Schema, actors, route
+from meshfold.core import Graph, Schema, actors, errors, route
 
 #: Methods of `Graph` without an example.
 PLAIN = {
@@ -40,7 +40,7 @@ def names() -> dict[str, Any]:
         "alarm": at("alarm", Schema.str()),
         "ticks": at("ticks", Schema.int()),
     }
-    known = {name: getattr(room, name) for room in (core, actors) for name in room.__all__}
+    known = {name: getattr(room, name) for room in (core, actors, errors) for name in room.__all__}
     found = {**known, **streams, **more}
     found.update(graph=Graph(name="kiln"))
     return found
@@ -50,7 +50,7 @@ def names() -> dict[str, Any]:
 def documented() -> dict[str, object]:
     public = {
         f"{home}.{name}": thing
-        for home, things in api_pages.packages().items()
+        for home, things in [*api_pages.packages().items(), *api_pages.returned().items()]
         for name, thing in things.items()
     }
     found: dict[str, object] = {"meshfold.core": core, "meshfold.core.actors": actors}

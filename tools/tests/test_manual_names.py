@@ -39,10 +39,7 @@ def test_an_import_alone_is_no_example() -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_every_equivalent_exists(page: Path) -> None:
-    public = {
-        name: thing for things in reversed(api_pages.packages().values()) for name, thing in things.items()
-    }
-    known = SimpleNamespace(**public, graph=Graph())
+    known = SimpleNamespace(**api_pages.documented(), graph=Graph())
     cells = [line.split("|")[2] for line in page.read_text("utf-8").splitlines() if line.startswith("| ")]
     assert all("`" in cell or cell == " Meshfold " for cell in cells), "a row has no equivalent"
     names = re.findall(r"`([^`]+)`", " ".join(cells))

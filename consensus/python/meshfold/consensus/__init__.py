@@ -10,15 +10,16 @@ Applications need only the names in `__all__`. The others are for `meshfold.mesh
 from meshfold.consensus.candidate import Candidate as Candidate
 from meshfold.consensus.candidate import Electorate as Electorate
 from meshfold.consensus.candidate import Granted as Granted
-from meshfold.consensus.candidate import Lease
+from meshfold.consensus.candidate import Lease as Lease
 from meshfold.consensus.commands import Command as Command
 from meshfold.consensus.commands import Op as Op
 from meshfold.consensus.elections import Elections as Elections
-from meshfold.consensus.fence import Fence, Sink
-from meshfold.consensus.leading import Leading
+from meshfold.consensus.fence import Fence
+from meshfold.consensus.fence import Sink as Sink
+from meshfold.consensus.leading import Leading as Leading
 from meshfold.consensus.lease_table import Busy as Busy
 from meshfold.consensus.lease_table import Holder as Holder
-from meshfold.consensus.lease_table import Leadership
+from meshfold.consensus.lease_table import Leadership as Leadership
 from meshfold.consensus.raft_log import RaftLog
 from meshfold.consensus.raft_log import Wire as Wire
 from meshfold.consensus.timing import LAN as LAN
@@ -28,19 +29,14 @@ from meshfold.consensus.timing import RaftTiming as RaftTiming
 from meshfold.consensus.timing import check_lease as check_lease
 from meshfold.consensus.token import Token, election_address
 from meshfold.consensus.token import check_name as check_name
-from meshfold.core.errors import ConsensusError, Fenced, NoQuorum, NotLeader
+from meshfold.core.errors import ConsensusError as ConsensusError
+from meshfold.core.errors import Fenced as Fenced
+from meshfold.core.errors import NoQuorum as NoQuorum
+from meshfold.core.errors import NotLeader as NotLeader
 
 __all__ = (
-    "ConsensusError",
     "Fence",
-    "Fenced",
-    "Leadership",
-    "Leading",
-    "Lease",
-    "NoQuorum",
-    "NotLeader",
     "RaftLog",
-    "Sink",
     "Token",
     "election_address",
 )

@@ -14,50 +14,51 @@ Start with `Graph`, `route` and `Schema`. This package does not import the secur
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from meshfold._native import (
-    EdgeCounters,
-    EdgeInfo,
-    InputInfo,
-    OperatorInfo,
-    OutputInfo,
-    ProducerInfo,
-    StageInfo,
-)
-from meshfold.core.access.access import Access, LocalGrant, Principal
-from meshfold.core.errors import (
-    CoreError,
-    Deadlock,
-    DecodeError,
-    EffectDenied,
-    EncodeError,
-    MeshfoldError,
-    PayloadGone,
-    QueueFull,
-    Rejected,
-    SchemaMismatch,
-    StoreDamaged,
-    TaintExceeded,
-    WiringError,
-    WouldBlock,
-)
+from meshfold._native import EdgeCounters as EdgeCounters
+from meshfold._native import EdgeInfo as EdgeInfo
+from meshfold._native import InputInfo as InputInfo
+from meshfold._native import OperatorInfo as OperatorInfo
+from meshfold._native import OutputInfo as OutputInfo
+from meshfold._native import ProducerInfo as ProducerInfo
+from meshfold._native import StageInfo as StageInfo
+from meshfold.core.access.access import Access as Access
+from meshfold.core.access.access import LocalGrant as LocalGrant
+from meshfold.core.access.access import Principal as Principal
+from meshfold.core.errors import CoreError as CoreError
+from meshfold.core.errors import Deadlock as Deadlock
+from meshfold.core.errors import DecodeError as DecodeError
+from meshfold.core.errors import EffectDenied as EffectDenied
+from meshfold.core.errors import EncodeError as EncodeError
+from meshfold.core.errors import MeshfoldError as MeshfoldError
+from meshfold.core.errors import PayloadGone as PayloadGone
+from meshfold.core.errors import QueueFull as QueueFull
+from meshfold.core.errors import Rejected as Rejected
+from meshfold.core.errors import SchemaMismatch as SchemaMismatch
+from meshfold.core.errors import StoreDamaged as StoreDamaged
+from meshfold.core.errors import TaintExceeded as TaintExceeded
+from meshfold.core.errors import WiringError as WiringError
+from meshfold.core.errors import WouldBlock as WouldBlock
 from meshfold.core.graph import Graph
-from meshfold.core.kernel.columns import Columns
-from meshfold.core.kernel.determinism import LogClock, Transcript, record, rerun, transcript_of
-from meshfold.core.kernel.edge import Edge, Subscription
-from meshfold.core.kernel.kernel import SeqRange
-from meshfold.core.kernel.part import Part
-from meshfold.core.kernel.replay import Replayed
+from meshfold.core.kernel.columns import Columns as Columns
+from meshfold.core.kernel.determinism import LogClock, record, rerun, transcript_of
+from meshfold.core.kernel.determinism import Transcript as Transcript
+from meshfold.core.kernel.edge import Edge as Edge
+from meshfold.core.kernel.edge import Subscription as Subscription
+from meshfold.core.kernel.kernel import SeqRange as SeqRange
+from meshfold.core.kernel.part import Part as Part
+from meshfold.core.kernel.replay import Replayed as Replayed
 from meshfold.core.kernel.stream import Stream
 from meshfold.core.model.address import Address, escape_token, unescape_token
 from meshfold.core.model.clocks import ManualClock, SystemClock
 from meshfold.core.model.event import Event, event_document
 from meshfold.core.model.ids import event_id, parse_event_id
 from meshfold.core.model.policy import FlowPolicy
-from meshfold.core.model.problems import OpenProblem, Problems
+from meshfold.core.model.problems import OpenProblem as OpenProblem
+from meshfold.core.model.problems import Problems as Problems
 from meshfold.core.model.registry import Action, Overflow, Taint
 from meshfold.core.model.route import Route, route
+from meshfold.core.operators.expressions import Aggregate as Aggregate
 from meshfold.core.operators.expressions import (
-    Aggregate,
     Expr,
     count,
     ema,
@@ -82,110 +83,65 @@ from meshfold.core.operators.operator import Operator
 from meshfold.core.operators.pipeline import Pipeline
 from meshfold.core.operators.stage import Port as Port
 from meshfold.core.operators.stage import Stage as Stage
-from meshfold.core.operators.value_stream import ValueStream
+from meshfold.core.operators.value_stream import ValueStream as ValueStream
 from meshfold.core.schema import Schema
 
 if TYPE_CHECKING:
-    from meshfold.core.flow.flow import Flow
+    from meshfold.core.flow.flow import Flow as Flow
     from meshfold.core.flow.mailbox import Mailbox, MailboxDescriptor
-    from meshfold.core.kernel.ephemeral import Ephemeral
-    from meshfold.core.kernel.taint_bounds import TaintBound
-    from meshfold.core.kernel.tracing import SpanRecord, Tracing, event_span
-    from meshfold.core.links.inlet import Inlet, InletReceipt
+    from meshfold.core.kernel.ephemeral import Ephemeral as Ephemeral
+    from meshfold.core.kernel.taint_bounds import TaintBound as TaintBound
+    from meshfold.core.kernel.tracing import SpanRecord as SpanRecord
+    from meshfold.core.kernel.tracing import Tracing, event_span
+    from meshfold.core.links.inlet import Inlet as Inlet
+    from meshfold.core.links.inlet import InletReceipt as InletReceipt
     from meshfold.core.links.link import Link, LinkCapabilities
-    from meshfold.core.links.links import Links
-    from meshfold.core.links.tap import Tap
+    from meshfold.core.links.links import Links as Links
+    from meshfold.core.links.tap import Tap as Tap
     from meshfold.core.middleware import Layer, Middleware
     from meshfold.core.model.failure_policy import Retry
-    from meshfold.core.model.lineage import Lineage, ParentRange
-    from meshfold.core.model.scope import RouteScope, logical_routes
+    from meshfold.core.model.lineage import Lineage as Lineage
+    from meshfold.core.model.lineage import ParentRange as ParentRange
+    from meshfold.core.model.scope import RouteScope as RouteScope
+    from meshfold.core.model.scope import logical_routes
     from meshfold.core.operators.checkpoint import restore_checkpoint, save_checkpoint
     from meshfold.core.payloads.lazy import LazyPayloadSource, PayloadPolicy
-    from meshfold.core.payloads.payloads import Payloads
-    from meshfold.core.shapes.join_plan import JoinExplanation, JoinInput, JoinPlan
-    from meshfold.core.shapes.shapes import Shapes
-    from meshfold.core.view import GraphView
+    from meshfold.core.payloads.payloads import Payloads as Payloads
+    from meshfold.core.shapes.join_plan import JoinExplanation as JoinExplanation
+    from meshfold.core.shapes.join_plan import JoinInput
+    from meshfold.core.shapes.join_plan import JoinPlan as JoinPlan
+    from meshfold.core.shapes.shapes import Shapes as Shapes
+    from meshfold.core.view import GraphView as GraphView
     from meshfold.core.writes.binding import WriteBinding
 
 __all__ = (
-    "Access",
     "Action",
     "Address",
-    "Aggregate",
-    "Columns",
-    "CoreError",
-    "Deadlock",
-    "DecodeError",
-    "Edge",
-    "EdgeCounters",
-    "EdgeInfo",
-    "EffectDenied",
-    "EncodeError",
-    "Ephemeral",
     "Event",
     "Expr",
-    "Flow",
     "FlowPolicy",
     "Graph",
-    "GraphView",
-    "Inlet",
-    "InletReceipt",
-    "InputInfo",
-    "JoinExplanation",
     "JoinInput",
-    "JoinPlan",
     "Layer",
     "LazyPayloadSource",
-    "Lineage",
     "Link",
     "LinkCapabilities",
-    "Links",
-    "LocalGrant",
     "LogClock",
     "Mailbox",
     "MailboxDescriptor",
     "ManualClock",
-    "MeshfoldError",
     "Middleware",
-    "OpenProblem",
     "Operator",
-    "OperatorInfo",
-    "OutputInfo",
     "Overflow",
-    "ParentRange",
-    "Part",
-    "PayloadGone",
     "PayloadPolicy",
-    "Payloads",
     "Pipeline",
-    "Principal",
-    "Problems",
-    "ProducerInfo",
-    "QueueFull",
-    "Rejected",
-    "Replayed",
     "Retry",
     "Route",
-    "RouteScope",
     "Schema",
-    "SchemaMismatch",
-    "SeqRange",
-    "Shapes",
-    "SpanRecord",
-    "StageInfo",
-    "StoreDamaged",
     "Stream",
-    "Subscription",
     "SystemClock",
     "Taint",
-    "TaintBound",
-    "TaintExceeded",
-    "Tap",
     "Tracing",
-    "Transcript",
-    "ValueStream",
-    "WiringError",
-    "WouldBlock",
     "WriteBinding",
     "count",
     "ema",

@@ -454,13 +454,13 @@ class Graph(Kernel):
         sight: Sight | None = None,
         **fields: Any,
     ) -> Answer:
-        """Run a query on this graph and return one page of rows. `meshfold.core.query` lists the commands.
+        """Run a query on this graph and return one page of rows. `docs/concepts/queries.md` lists the queries.
 
         >>> event = graph.publish(celsius, 21.5)
         >>> graph.query("latest", route="kiln-7/thermal/celsius").rows[0].event["value"]
         21.5
 
-        :param command: a command of `meshfold.core.query`, or its name with its fields as keyword arguments
+        :param command: the name of the query, with its fields as keyword arguments, or what `command_of` returns
         :param limit: the largest number of rows in the page
         :param after: `next` of the previous page
         :param sight: the rights that filter the answer. None: those of the owner

@@ -10,59 +10,46 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from meshfold.core.errors import ConfigError, MeshError, TooLarge, TransportClosed, TransportTimeout
-    from meshfold.mesh.base.reply import Reply
+    from meshfold.core.errors import ConfigError as ConfigError
+    from meshfold.core.errors import MeshError as MeshError
+    from meshfold.core.errors import TooLarge as TooLarge
+    from meshfold.core.errors import TransportClosed as TransportClosed
+    from meshfold.core.errors import TransportTimeout as TransportTimeout
+    from meshfold.mesh.base.reply import Reply as Reply
     from meshfold.mesh.live import Bridge
     from meshfold.mesh.member.context import Context
-    from meshfold.mesh.node import Member, Node, WriteAnswer
+    from meshfold.mesh.node import Member as Member
+    from meshfold.mesh.node import Node
+    from meshfold.mesh.node import WriteAnswer as WriteAnswer
     from meshfold.mesh.node.apps.runner import run_app
-    from meshfold.mesh.node.handling import Handler
+    from meshfold.mesh.node.handling import Handler as Handler
     from meshfold.mesh.node.local import LocalMesh
     from meshfold.mesh.node.placement import NodePlacement
-    from meshfold.mesh.protocol.flow_totals import FlowAudit
-    from meshfold.mesh.protocol.lineage import Cause
-    from meshfold.mesh.protocol.problem import Problem
-    from meshfold.mesh.protocol.queues import QueueSnapshot
-    from meshfold.mesh.protocol.report import Report
-    from meshfold.mesh.rpc.control_log import NodeLog
-    from meshfold.mesh.rpc.election import Election
-    from meshfold.mesh.work.join import MeshJoinPlan
-    from meshfold.mesh.work.queues.consumer import QueueConsumer
+    from meshfold.mesh.protocol.flow_totals import FlowAudit as FlowAudit
+    from meshfold.mesh.protocol.lineage import Cause as Cause
+    from meshfold.mesh.protocol.problem import Problem as Problem
+    from meshfold.mesh.protocol.queues import QueueSnapshot as QueueSnapshot
+    from meshfold.mesh.protocol.report import Report as Report
+    from meshfold.mesh.rpc.control_log import NodeLog as NodeLog
+    from meshfold.mesh.rpc.election import Election as Election
+    from meshfold.mesh.work.join import MeshJoinPlan as MeshJoinPlan
+    from meshfold.mesh.work.queues.consumer import QueueConsumer as QueueConsumer
     from meshfold.mesh.work.queues.delay import not_before
     from meshfold.mesh.work.queues.job import Job
-    from meshfold.mesh.work.queues.settlements import Settlement
+    from meshfold.mesh.work.queues.settlements import Settlement as Settlement
     from meshfold.mesh.work.queues.work_queue import WorkQueue
-    from meshfold.mesh.work.work import TaskStatus, Work
+    from meshfold.mesh.work.work import TaskStatus as TaskStatus
+    from meshfold.mesh.work.work import Work
 
 __all__ = (
     "Bridge",
-    "Cause",
-    "ConfigError",
     "Context",
-    "Election",
-    "FlowAudit",
-    "Handler",
     "Job",
     "LocalMesh",
-    "Member",
-    "MeshError",
-    "MeshJoinPlan",
     "Node",
-    "NodeLog",
     "NodePlacement",
-    "Problem",
-    "QueueConsumer",
-    "QueueSnapshot",
-    "Reply",
-    "Report",
-    "Settlement",
-    "TaskStatus",
-    "TooLarge",
-    "TransportClosed",
-    "TransportTimeout",
     "Work",
     "WorkQueue",
-    "WriteAnswer",
     "not_before",
     "run_app",
 )
@@ -93,12 +80,16 @@ _HOMES = {
     "not_before": "meshfold.mesh.work.queues.delay",
     "WriteAnswer": "meshfold.mesh.node",
     "run_app": "meshfold.mesh.node.apps.runner",
+    **dict.fromkeys(
+        ("ConfigError", "MeshError", "TooLarge", "TransportClosed", "TransportTimeout"),
+        "meshfold.core.errors",
+    ),
 }
 
 
 def __getattr__(name: str) -> Any:
-    if name not in __all__:
+    if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    return getattr(import_module(_HOMES.get(name, "meshfold.core.errors")), name)
+    return getattr(import_module(_HOMES[name]), name)

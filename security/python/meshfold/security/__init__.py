@@ -5,15 +5,13 @@ Functions take and return bytes, and raise a typed error for invalid input. Noth
 Applications need only the names in `__all__`. The others are for `meshfold.mesh`, and may change in any version.
 """
 
-from meshfold.core.errors import (
-    ClockSkew,
-    FrameRejected,
-    GrantDenied,
-    GrantExpired,
-    GrantRevoked,
-    KeyMissing,
-    SecurityError,
-)
+from meshfold.core.errors import ClockSkew as ClockSkew
+from meshfold.core.errors import FrameRejected as FrameRejected
+from meshfold.core.errors import GrantDenied as GrantDenied
+from meshfold.core.errors import GrantExpired as GrantExpired
+from meshfold.core.errors import GrantRevoked as GrantRevoked
+from meshfold.core.errors import KeyMissing as KeyMissing
+from meshfold.core.errors import SecurityError as SecurityError
 from meshfold.security.audit import AuditChain as AuditChain
 from meshfold.security.audit import AuditReport as AuditReport
 from meshfold.security.audit import read_audit as read_audit
@@ -27,7 +25,7 @@ from meshfold.security.frame import Header as Header
 from meshfold.security.freshness import CLOCK_MS_MAX as CLOCK_MS_MAX
 from meshfold.security.freshness import FreshnessNonce as FreshnessNonce
 from meshfold.security.grant import AT_ONCE as AT_ONCE
-from meshfold.security.grant import Grant
+from meshfold.security.grant import Grant as Grant
 from meshfold.security.grant import Link as Link
 from meshfold.security.grant_book import GrantBook as GrantBook
 from meshfold.security.grant_book import Policy as Policy
@@ -64,14 +62,6 @@ __all__ = (
     "Capability",
     "Caveat",
     "CaveatKind",
-    "ClockSkew",
-    "FrameRejected",
-    "Grant",
-    "GrantDenied",
-    "GrantExpired",
-    "GrantRevoked",
-    "KeyMissing",
-    "SecurityError",
     "covers",
     "matches",
 )

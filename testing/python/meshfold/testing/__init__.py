@@ -9,27 +9,26 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from meshfold.testing.commands import CommandFailed, CommandResult
-    from meshfold.testing.faults import Fault
+    from meshfold.testing.commands import CommandFailed
+    from meshfold.testing.commands import CommandResult as CommandResult
+    from meshfold.testing.faults import Fault as Fault
     from meshfold.testing.mesh import SimulatedMesh
     from meshfold.testing.running import simulate
-    from meshfold.testing.timeline import Entry, MeshFailed, Timeline
+    from meshfold.testing.timeline import MeshFailed
+    from meshfold.testing.timeline import Timeline as Timeline
+    from meshfold.testing.timeline import TimelineEntry as TimelineEntry
 
 __all__ = (
     "CommandFailed",
-    "CommandResult",
-    "Entry",
-    "Fault",
     "MeshFailed",
     "SimulatedMesh",
-    "Timeline",
     "simulate",
 )
 
 _MODULES = {
     "CommandFailed": "commands",
     "CommandResult": "commands",
-    "Entry": "timeline",
+    "TimelineEntry": "timeline",
     "Fault": "faults",
     "MeshFailed": "timeline",
     "SimulatedMesh": "mesh",

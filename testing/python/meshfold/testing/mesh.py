@@ -32,7 +32,7 @@ from meshfold.testing.machine.scheduler import START_NS, nanoseconds
 from meshfold.testing.programs import BrokerProgram, NodeProgram, Program
 from meshfold.testing.simulation import Simulation
 from meshfold.testing.skipping import skip
-from meshfold.testing.timeline import Entry, Timeline
+from meshfold.testing.timeline import Timeline, TimelineEntry
 
 __all__ = ("SimulatedMesh",)
 
@@ -534,7 +534,7 @@ class SimulatedMesh:
         self.timeline.add("test", text)
 
     @property
-    def failures(self) -> list[Entry]:
+    def failures(self) -> list[TimelineEntry]:
         """What fails the test at its end: handlers, operators and apps that have raised, and tasks and threads that have died."""
         return self.timeline.failures
 

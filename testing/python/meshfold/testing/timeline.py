@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from meshfold.testing.machine.network import Network
 from meshfold.testing.machine.scheduler import START_NS
 
-__all__ = ("Entry", "MeshFailed", "Timeline")
+__all__ = ("MeshFailed", "Timeline", "TimelineEntry")
 
 #: Older entries and further failures are only counted.
 ENTRIES_MAX: Final = 10_000
@@ -24,7 +24,7 @@ class MeshFailed(AssertionError):
     """A handler has raised, a task has died, or an event is unexplained, and the test has not allowed that."""
 
 
-class Entry(NamedTuple):
+class TimelineEntry(NamedTuple):
     """Something that has happened."""
 
     #: simulated seconds since the start
@@ -45,9 +45,9 @@ class Timeline:
 
     def __init__(self, network: Network, folder: Path) -> None:
         #: the newest 10,000
-        self.entries: deque[Entry] = deque(maxlen=ENTRIES_MAX)
+        self.entries: deque[TimelineEntry] = deque(maxlen=ENTRIES_MAX)
         #: the first 1,000 failures that were not allowed
-        self.failures: list[Entry] = []
+        self.failures: list[TimelineEntry] = []
         #: patterns of the failures that do not fail the test
         self.allowed: list[re.Pattern[str]] = []
         self._network = network
@@ -56,10 +56,10 @@ class Timeline:
         self._warned: set[tuple[str, str]] | None = None
         self._hash = hashlib.sha256()
 
-    def add(self, who: str, text: str) -> Entry:
+    def add(self, who: str, text: str) -> TimelineEntry:
         """Note that something happens now."""
         at_s = (self._network.scheduler.now_ns - START_NS) / 1e9
-        entry = Entry(at_s, who, text.replace(self._folder, "").rstrip())
+        entry = TimelineEntry(at_s, who, text.replace(self._folder, "").rstrip())
         self.entries.append(entry)
         self._count += 1
         # A traceback names files of this machine, and a value may show its address in memory.
@@ -94,7 +94,7 @@ class Timeline:
         self.allowed.append(re.compile(pattern))
         self.failures[:] = [entry for entry in self.failures if not self._is_allowed(entry)]
 
-    def _is_allowed(self, entry: Entry) -> bool:
+    def _is_allowed(self, entry: TimelineEntry) -> bool:
         return any(pattern.search(f"{entry.who}: {entry.text}") for pattern in self.allowed)
 
     def lines(self, last: int = ENTRIES_MAX) -> list[str]:

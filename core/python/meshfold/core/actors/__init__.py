@@ -14,55 +14,45 @@ with ports: observe, retain, replay, trace and share them. The README of this fo
 212.0
 """
 
-from meshfold.core.actors.actor import Actor, Blueprint, FunctionActor, actor
-from meshfold.core.actors.catalog import Parameter, TemplateInfo, template, templates
+from meshfold.core.actors.actor import Actor, actor
+from meshfold.core.actors.actor import Blueprint as Blueprint
+from meshfold.core.actors.actor import FunctionActor as FunctionActor
+from meshfold.core.actors.catalog import Parameter as Parameter
+from meshfold.core.actors.catalog import TemplateInfo as TemplateInfo
+from meshfold.core.actors.catalog import template, templates
 from meshfold.core.actors.effects import Effects
-from meshfold.core.actors.network import ActorOptions, Network
+from meshfold.core.actors.network import ActorOptions as ActorOptions
+from meshfold.core.actors.network import Network
 from meshfold.core.actors.ports import ByKey, In, Out, Var, by_key
-from meshfold.core.actors.report import NetworkEvent
-from meshfold.core.actors.spec import (
-    ActorInfo,
-    ActorSpec,
-    ConnectionSpec,
-    InitialSpec,
-    NetworkSpec,
-    Placement,
-)
+from meshfold.core.actors.report import NetworkEvent as NetworkEvent
+from meshfold.core.actors.spec import ActorInfo as ActorInfo
+from meshfold.core.actors.spec import ActorSpec as ActorSpec
+from meshfold.core.actors.spec import ConnectionSpec as ConnectionSpec
+from meshfold.core.actors.spec import InitialSpec as InitialSpec
+from meshfold.core.actors.spec import NetworkSpec as NetworkSpec
+from meshfold.core.actors.spec import Placement as Placement
 from meshfold.core.actors.state import Pool
 from meshfold.core.actors.streams.reader import ByteStream
-from meshfold.core.actors.streams.writer import StreamWriter
-from meshfold.core.actors.tick import Sender, Tick
-from meshfold.core.model.failure_policy import DeadLetter, Policy, Restart, Retry, Skip, Stop
+from meshfold.core.actors.streams.writer import StreamWriter as StreamWriter
+from meshfold.core.actors.tick import Sender as Sender
+from meshfold.core.actors.tick import Tick
+from meshfold.core.model.failure_policy import DeadLetter, Restart, Skip, Stop
+from meshfold.core.model.failure_policy import Policy as Policy
+from meshfold.core.model.failure_policy import Retry as Retry
 
 __all__ = (
     "Actor",
-    "ActorInfo",
-    "ActorOptions",
-    "ActorSpec",
-    "Blueprint",
     "ByKey",
     "ByteStream",
-    "ConnectionSpec",
     "DeadLetter",
     "Effects",
-    "FunctionActor",
     "In",
-    "InitialSpec",
     "Network",
-    "NetworkEvent",
-    "NetworkSpec",
     "Out",
-    "Parameter",
-    "Placement",
-    "Policy",
     "Pool",
     "Restart",
-    "Retry",
-    "Sender",
     "Skip",
     "Stop",
-    "StreamWriter",
-    "TemplateInfo",
     "Tick",
     "Var",
     "actor",

@@ -1,31 +1,20 @@
 """Manifests: the wiring of a graph as a document that can be compared, planned, applied and drawn."""
 
-from meshfold.core.manifest.document import (
-    BindingEntry,
-    ConnectionEntry,
-    InputEntry,
-    Manifest,
-    OperatorEntry,
-    RetentionEntry,
-    RouteEntry,
-    SideEntry,
-    StageEntry,
-    read_manifest,
-)
-from meshfold.core.manifest.plan import Change, Plan, diff
+from meshfold.core.manifest.document import BindingEntry as BindingEntry
+from meshfold.core.manifest.document import ConnectionEntry as ConnectionEntry
+from meshfold.core.manifest.document import InputEntry as InputEntry
+from meshfold.core.manifest.document import Manifest, read_manifest
+from meshfold.core.manifest.document import OperatorEntry as OperatorEntry
+from meshfold.core.manifest.document import RetentionEntry as RetentionEntry
+from meshfold.core.manifest.document import RouteEntry as RouteEntry
+from meshfold.core.manifest.document import SideEntry as SideEntry
+from meshfold.core.manifest.document import StageEntry as StageEntry
+from meshfold.core.manifest.plan import Difference as Difference
+from meshfold.core.manifest.plan import Plan as Plan
+from meshfold.core.manifest.plan import diff
 
 __all__ = (
-    "BindingEntry",
-    "Change",
-    "ConnectionEntry",
-    "InputEntry",
     "Manifest",
-    "OperatorEntry",
-    "Plan",
-    "RetentionEntry",
-    "RouteEntry",
-    "SideEntry",
-    "StageEntry",
     "diff",
     "read_manifest",
 )

@@ -49,13 +49,13 @@ from msgspec.structs import asdict
 if TYPE_CHECKING:
     from meshfold.core.features import Features
 
-__all__ = ("Change", "Plan", "diff", "make_plan")
+__all__ = ("Difference", "Plan", "diff", "make_plan")
 
 Functions = Mapping[str, Callable[..., Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class Difference:
     """One difference between two manifests: `+` (added), `-` (removed) or `~` (changed), the kind of entry, and its name."""
 
     sign: str
@@ -104,23 +104,23 @@ def _kinds(old: Manifest, new: Manifest) -> list[tuple[str, Sequence[Any], Seque
     ]
 
 
-def diff(old: Manifest, new: Manifest) -> list[Change]:
+def diff(old: Manifest, new: Manifest) -> list[Difference]:
     """Return every difference between two manifests, in the order of their entries."""
-    changes: list[Change] = []
+    changes: list[Difference] = []
     before = {entry.address: entry for entry in old.routes}
     after = {entry.address: entry for entry in new.routes}
     for address in sorted(before.keys() | after.keys()):
         if address not in after:
-            changes.append(Change("-", "route", address))
+            changes.append(Difference("-", "route", address))
         elif address not in before:
-            changes.append(Change("+", "route", address))
+            changes.append(Difference("+", "route", address))
         elif before[address] != after[address]:
-            changes.append(Change("~", "route", address))
+            changes.append(Difference("~", "route", address))
     for kind, left, right in _kinds(old, new):
         gone = _without(left, right)
         added = _without(right, left)
-        changes += [Change("-", kind, _title(entry)) for entry in gone]
-        changes += [Change("+", kind, _title(entry)) for entry in added]
+        changes += [Difference("-", kind, _title(entry)) for entry in gone]
+        changes += [Difference("+", kind, _title(entry)) for entry in added]
     return changes
 
 
@@ -135,7 +135,7 @@ class Plan:
     target: Manifest
     functions: Functions
     base: bytes
-    changes: list[Change]
+    changes: list[Difference]
     remove: list[Any] = field(default_factory=list[Any])
     add: list[Any] = field(default_factory=list[Any])
     routes: list[RouteEntry] = field(default_factory=list[RouteEntry])
@@ -356,7 +356,7 @@ def make_plan(features: Features, target: Manifest, functions: Functions, prune:
     plan = Plan(features, target, functions, now.encode(), [])
     plan.routes = [entry for entry in target.routes if have.get(entry.address) != entry]
     for entry in plan.routes:
-        plan.changes.append(Change("~" if entry.address in have else "+", "route", entry.address))
+        plan.changes.append(Difference("~" if entry.address in have else "+", "route", entry.address))
     for kind, left, right in _kinds(now, target):
         gone = _without(left, right)
         added = _without(right, left)
@@ -366,8 +366,8 @@ def make_plan(features: Features, target: Manifest, functions: Functions, prune:
             gone = [entry for entry in gone if kind != "connection" and _title(entry) in titles]
         plan.remove += gone
         plan.add += added
-        plan.changes += [Change("-", kind, _title(entry)) for entry in gone]
-        plan.changes += [Change("+", kind, _title(entry)) for entry in added]
+        plan.changes += [Difference("-", kind, _title(entry)) for entry in gone]
+        plan.changes += [Difference("+", kind, _title(entry)) for entry in added]
     _check_actors(plan)
     _check_functions(plan)
     return plan

@@ -2,13 +2,38 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
-from typing import TypeAlias
+from collections.abc import Callable
+from typing import Protocol, TypeAlias, TypeVar
 
 import msgspec
+from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
+from meshfold.core.model.clocks import SystemClock
 
-__all__ = ("DeadLetter", "Escalation", "Policy", "Restart", "Retry", "Skip", "Stop", "chain", "plain_retry")
+__all__ = (
+    "DeadLetter",
+    "Escalation",
+    "Policy",
+    "Restart",
+    "Retry",
+    "Skip",
+    "Sleeping",
+    "Stop",
+    "chain",
+    "plain_retry",
+)
+
+T = TypeVar("T")
+
+
+class Sleeping(Protocol):
+    """A clock that can sleep: `SystemClock`, or `ManualClock`, which returns at once."""
+
+    def sleep(self, seconds: float) -> None:
+        """Sleep for `seconds`."""
+        ...
 
 
 class _Policy(msgspec.Struct, frozen=True, tag_field="kind", forbid_unknown_fields=True, omit_defaults=True):
@@ -76,6 +101,20 @@ class Retry(_Policy, frozen=True, tag="retry"):
             return min(self.backoff * float(self.factor) ** (attempt - 1), self.backoff_max)
         except OverflowError:
             return self.backoff_max if self.backoff else 0.0
+
+    def call(self, work: Callable[[], T], clock: Sleeping | None = None) -> T:
+        """Call `work` until it succeeds, and return its result. The thread sleeps between the attempts.
+
+        :param clock: None: the clock of this machine
+        :raises Exception: the error of the last attempt. KeyboardInterrupt and similar exceptions are not retried
+        :raises WiringError: if `work` is async, or the policy has a `then`
+        """
+        require_plain("Retry.call", work)
+        for attempt in range(1, plain_retry(self).times + 1):
+            with contextlib.suppress(Exception):
+                return work()
+            (clock or SystemClock()).sleep(self.pause(attempt))
+        return work()
 
 
 def plain_retry(retry: object) -> Retry:

@@ -314,7 +314,7 @@ def credit_stats(features: Features, sight: Sight, q: ask.CreditStats) -> Keyed:
             yield f"{r.address} {place:06d}", say.EdgeCreditRow(**figures)
 
 
-def shadow(features: Features, sight: Sight, q: ask.Shadow) -> Keyed:
+def shadow(features: Features, sight: Sight, q: ask.ShadowOf) -> Keyed:
     """Yield the state of one write binding."""
     r = visible(features.kernel, sight, q.route, Action.META_READ)
     installed = next((shadow for shadow in features.writes.shadows() if shadow.binding.request == r), None)
@@ -439,7 +439,7 @@ ANSWERS: Final[dict[type[Any], Handler]] = {
     ask.Watermark: watermark,
     ask.BufferStats: buffer_stats,
     ask.CreditStats: credit_stats,
-    ask.Shadow: shadow,
+    ask.ShadowOf: shadow,
     ask.Subscribers: buffer_stats,
     ask.Writers: writers,
     ask.Taints: taints,

@@ -22,7 +22,7 @@ __all__ = (
     "OpenPayload",
     "Replay",
     "Request",
-    "Shadow",
+    "ShadowOf",
     "Subscribers",
     "Taints",
     "Topology",
@@ -107,7 +107,7 @@ class CreditStats(_Base, frozen=True):
     route: str | None = None
 
 
-class Shadow(_Base, frozen=True):
+class ShadowOf(_Base, frozen=True, tag="shadow"):
     """Returns the requested, reported and effective value of a write binding, by its request route."""
 
     route: str
@@ -164,7 +164,7 @@ Command: TypeAlias = (
     | Watermark
     | BufferStats
     | CreditStats
-    | Shadow
+    | ShadowOf
     | Subscribers
     | Writers
     | Taints
@@ -174,7 +174,7 @@ Command: TypeAlias = (
     | Audit
 )
 
-COMMANDS: Final[dict[str, type[Any]]] = {_snake(kind.__name__): kind for kind in get_args(Command)}
+COMMANDS: Final[dict[str, type[Any]]] = {kind.__struct_config__.tag: kind for kind in get_args(Command)}
 
 
 class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -11,8 +11,8 @@ from meshfold.core.sensors.filters import ChangeFilter, ThresholdFilter
 from meshfold.core.sensors.framing import DelimitedMessageBuffer, FrameAssembler, crc16
 from meshfold.core.sensors.health import SensorHealthWatchdog
 from meshfold.core.sensors.peripheral import DuplexPeripheralAdapter, PeripheralAdapter
-from meshfold.core.sensors.profile import EmbeddedDeviceProfile, Finding
-from meshfold.core.sensors.retry_loop import RetryLoop
+from meshfold.core.sensors.profile import EmbeddedDeviceProfile
+from meshfold.core.sensors.profile import Finding as Finding
 from meshfold.core.sensors.run_loop import ManagedRunLoop
 from meshfold.core.sensors.sources import LocalSensorSource, ReactiveSensorSource
 
@@ -24,14 +24,12 @@ __all__ = (
     "DoubleBuffer",
     "DuplexPeripheralAdapter",
     "EmbeddedDeviceProfile",
-    "Finding",
     "FrameAssembler",
     "JsonEventDecoder",
     "LocalSensorSource",
     "ManagedRunLoop",
     "PeripheralAdapter",
     "ReactiveSensorSource",
-    "RetryLoop",
     "SensorHealthWatchdog",
     "SequenceCounter",
     "ThresholdFilter",

@@ -9,10 +9,9 @@ from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.kernel.kernel import Kernel
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.event import Event
-from meshfold.core.model.failure_policy import Retry
+from meshfold.core.model.failure_policy import Retry, Sleeping, plain_retry
 from meshfold.core.model.route import Route
 from meshfold.core.sensors.health import SensorHealthWatchdog
-from meshfold.core.sensors.retry_loop import RetryLoop, Sleeper
 
 __all__ = ("LocalSensorSource", "ReactiveSensorSource")
 
@@ -36,17 +35,19 @@ class LocalSensorSource(Generic[T]):
         *,
         retry: Retry | None = None,
         health: SensorHealthWatchdog | None = None,
-        clock: Sleeper | None = None,
+        clock: Sleeping | None = None,
     ) -> None:
         require_plain("a sensor", read)
         self._source = ReactiveSensorSource(graph, route, health=health)
         self._read = read
-        self._retry = RetryLoop(retry or Retry(2), clock)
+        self._retry = plain_retry(retry or Retry(2))
+        self._clock = clock
+        self._failures = 0
 
     @property
     def failures(self) -> int:
         """The number of failed reads, including those that succeeded on a later attempt."""
-        return self._retry.failures
+        return self._failures
 
     def poll(self, **envelope: Unpack[Envelope]) -> Event[T]:
         """Read and publish one sample.
@@ -55,7 +56,14 @@ class LocalSensorSource(Generic[T]):
         :raises Exception: the error of the last attempt; nothing was published
         :raises EncodeError: if the sample does not fit the route; nothing was published
         """
-        return self._source.emit(self._retry.call(self._read), **envelope)
+        return self._source.emit(self._retry.call(self._attempt, self._clock), **envelope)
+
+    def _attempt(self) -> T:
+        try:
+            return self._read()
+        except Exception:
+            self._failures += 1
+            raise
 
 
 class ReactiveSensorSource(Generic[T]):

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from meshfold._native import Queue
     from meshfold.core.kernel.kernel import Kernel
 
-__all__ = ("EventLog", "Replay")
+__all__ = ("EventLog", "LogReplay")
 
 T = TypeVar("T")
 #: Size of one file of the log. Old records are removed in whole files.
@@ -44,7 +44,7 @@ _LOOK_S: Final = 0.2
 
 
 @dataclass(frozen=True, slots=True)
-class Replay:
+class LogReplay:
     """The result of a replay.
 
     :param first: the number of the first replayed record; 0 if there was none
@@ -149,7 +149,7 @@ class EventLog(EventLogBase, Closing, Generic[T]):
 
     def replay(
         self, graph: Kernel, sink: Route[T] | None = None, *, start: int = 1, stop: int | None = None
-    ) -> Replay:
+    ) -> LogReplay:
         """Publish the records from number `start` to before `stop` as new events, in order.
 
         Each new event has the recorded event as parent, and its key, correlation and device time. It is tainted
@@ -173,7 +173,7 @@ class EventLog(EventLogBase, Closing, Generic[T]):
         derive_all(graph, target, batch, "replay", ["DELIVERY_DUPLICATED"])
         oldest = self.first
         missing = (start, oldest - 1) if start < oldest else None
-        return Replay(first, last, count, missing)
+        return LogReplay(first, last, count, missing)
 
     def attach(
         self, graph: Kernel, source: Route[T] | None = None, committed: Route[T] | None = None
