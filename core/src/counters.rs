@@ -41,7 +41,7 @@ pub struct Ledger {
     rows: Vec<((Tag, Tag), Counters)>,
 }
 
-/// Maximum number of rows. Beyond that, the two oldest are merged, so totals stay correct.
+/// Beyond so many rows, an old one without pending events is added to the first, so totals stay correct.
 pub const LEDGER_ROWS_MAX: usize = 256;
 
 impl Ledger {
@@ -57,9 +57,11 @@ impl Ledger {
 
     #[cold]
     fn add_row(&mut self, key: (Tag, Tag)) -> usize {
-        if self.rows.len() >= LEDGER_ROWS_MAX {
-            let oldest = self.rows.remove(0).1;
-            add(&mut self.rows[0].1, &oldest);
+        if self.rows.len() >= LEDGER_ROWS_MAX
+            && let Some(at) = self.rows[1..].iter().position(|row| row.1.pending == 0)
+        {
+            let settled = self.rows.remove(at + 1).1;
+            add(&mut self.rows[0].1, &settled);
         }
         // Most edges never have a second row.
         self.rows.reserve_exact(1);

@@ -50,6 +50,7 @@ mod mail;
 mod make;
 mod newest;
 mod path;
+mod placeholders;
 mod rank;
 mod remote;
 mod run;
@@ -68,6 +69,7 @@ pub use install::Uninstallable;
 pub use mail::Mail;
 pub use newest::{KEYS_BYTES_MAX, KEYS_MAX};
 pub use path::{Intake, Path};
+pub use placeholders::{has_placeholders, key_of};
 pub use remote::{Incoming, Receipt};
 pub use run::{RUN_MAX, RunInput};
 pub use sides::SideItem;
@@ -170,6 +172,8 @@ pub struct Edge {
     /// For an input of an operator: how many events may wait there. Publishing waits while there are as many. None: no
     /// limit.
     window: Option<usize>,
+    /// For a connection to a route with placeholders: the key that its events get.
+    key: Option<Arc<str>>,
     ledger: Ledger,
 }
 

@@ -45,7 +45,9 @@ impl GraphBase {
     pub(crate) fn direct_observer_raised(&self, edge: u32, route: Tag, error: &PyErr) {
         let state = self.state();
         let name = state.engine.name(edge);
-        let route = state.engine.index(route);
+        // On a route with placeholders, the event is of another route than the observer.
+        let observed = state.engine.edge(edge).map(|edge| edge.route);
+        let route = observed.or_else(|| state.engine.index(route));
         drop(state);
         self.observer_raised(route.as_slice(), &name, error);
     }

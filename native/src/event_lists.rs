@@ -66,8 +66,9 @@ pub(crate) fn unpack_events(r: &Bound<'_, RouteBase>, mut data: &[u8]) -> PyResu
     Ok(events)
 }
 
-/// Decode a batch, and add taints to its events.
+/// Decode a batch, and add taints to its events. If there is a `key`, it replaces theirs.
 #[pyfunction]
+#[pyo3(signature = (r, meta, payload, producer, incarnation, taints, key = None))]
 pub(crate) fn batch_events(
     r: &Bound<'_, RouteBase>,
     meta: &[u8],
@@ -75,12 +76,17 @@ pub(crate) fn batch_events(
     producer: Tag,
     incarnation: Tag,
     taints: &Bound<'_, PyAny>,
+    key: Option<&str>,
 ) -> PyResult<Vec<Event>> {
+    let key: Option<Arc<str>> = key.map(Arc::from);
     let bits = taint_bits(r.py(), taints)?;
     let events = batch::decode(meta, payload, r.get().tag, producer, incarnation);
     let events = events.map_err(|_| invalid(r.py()))?.into_iter();
     let wrap = |mut event: Inner| {
         event.taints = meshfold_core::taint::join(event.taints, bits);
+        if key.is_some() {
+            event.extra_mut().key.clone_from(&key);
+        }
         Event::new(Arc::new(event), r.clone().unbind())
     };
     Ok(events.map(wrap).collect())

@@ -38,6 +38,8 @@ pub(crate) struct State {
     pub(crate) routes: Vec<Arc<Py<RouteBase>>>,
     /// The indices of routes that were forgotten. The next route with the same address takes the place.
     pub(crate) forgotten: BTreeSet<usize>,
+    /// The indices of the routes with placeholders.
+    pub(crate) patterns: Vec<usize>,
     /// The thread that runs the turn, as numbered by `me`. 0 if no turn is running.
     pub(crate) owner: u64,
     /// Whether the owner is in `between_turns`.
@@ -250,6 +252,7 @@ impl GraphBase {
                 engine: Engine::new(producer, incarnation),
                 routes: Vec::new(),
                 forgotten: BTreeSet::new(),
+                patterns: Vec::new(),
                 owner: 0,
                 paused: false,
                 callbacks: IdMap::default(),
@@ -378,7 +381,7 @@ impl GraphBase {
         }
         let found = state.engine.latest(index).cloned();
         drop(state);
-        Ok(found.map(|inner| Event::new(inner, r.clone().unbind())))
+        Ok(found.map(|inner| self.retained_event(r, inner)))
     }
 
     /// Run the operators whose deadline has passed. Call this after you move a clock that you gave to the graph.

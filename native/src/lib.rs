@@ -27,6 +27,7 @@ mod mailbox;
 mod many;
 mod nodes;
 mod observers;
+mod placeholders;
 mod publish;
 mod queue;
 mod reading;
@@ -103,6 +104,8 @@ mod _native {
     };
     #[pymodule_export]
     use crate::observers::refuse_coroutine;
+    #[pymodule_export]
+    use crate::placeholders::placeholder_key;
     #[pymodule_export]
     use crate::queue::{Batch, Queue};
     #[pymodule_export]

@@ -30,7 +30,7 @@ pub(crate) fn kept(
     graph.begin(py)?;
     let index = graph.index(py, r)?;
     let kept = graph.state().engine.kept(index);
-    let event = |inner| Event::new(inner, r.clone().unbind());
+    let event = |inner| graph.retained_event(r, inner);
     Ok(kept.into_iter().map(event).collect())
 }
 

@@ -25,7 +25,7 @@ pub(crate) fn newest(
 ) -> PyResult<Vec<Event>> {
     let index = graph.index(py, r)?;
     let found = graph.state().engine.newest(index);
-    let event = |inner| Event::new(inner, r.clone().unbind());
+    let event = |inner| graph.retained_event(r, inner);
     Ok(found.into_iter().map(event).collect())
 }
 

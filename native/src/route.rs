@@ -17,6 +17,8 @@ pub(crate) struct RouteBase {
     pub(crate) codec: Codec,
     /// The Python schema. It encodes and decodes values that `codec` leaves to Python.
     pub(crate) schema: Py<PyAny>,
+    /// The identity of that schema.
+    pub(crate) schema_id: Tag,
     pub(crate) text: String,
     /// The graph that used the route last, and the route's index there. This saves publishers a lookup.
     place: AtomicU64,
@@ -42,18 +44,19 @@ impl RouteBase {
     fn new(
         tag: Tag,
         codec: &str,
-        schema: Py<PyAny>,
+        schema: Bound<'_, PyAny>,
         text: String,
         _args: &Bound<'_, pyo3::types::PyTuple>,
         _kwargs: Option<&Bound<'_, pyo3::types::PyDict>>,
-    ) -> Self {
-        Self {
+    ) -> PyResult<Self> {
+        Ok(Self {
             tag,
             codec: Codec::named(codec),
-            schema,
+            schema_id: schema.getattr("id")?.extract()?,
+            schema: schema.unbind(),
             text,
             place: AtomicU64::new(0),
-        }
+        })
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {

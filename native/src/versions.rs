@@ -62,7 +62,7 @@ impl GraphBase {
         }
         self.check_fork(py)?;
         let number = self.number.load(Ordering::Acquire);
-        let (index, known) = self.place(py, route);
+        let (index, known) = self.place(py, route)?;
         if let Some(known) = known {
             let (ours, there) = (Version::of(py, route.get())?, Version::of(py, known.get())?);
             if ours.id != there.id {
@@ -113,7 +113,7 @@ impl GraphBase {
             return Ok((index, route.clone().unbind()));
         }
         self.check_fork(py)?;
-        if let (index, Some(known)) = self.place(py, route) {
+        if let (index, Some(known)) = self.place(py, route)? {
             let (ours, there) = (Version::of(py, route.get())?, Version::of(py, known.get())?);
             if ours.id != there.id && there.accepts(&ours)? {
                 rewritten(&|payload| there.upcast(&ours, payload))?;
@@ -128,8 +128,20 @@ impl GraphBase {
         &self,
         py: Python<'_>,
         route: &Bound<'_, RouteBase>,
-    ) -> (usize, Option<Py<RouteBase>>) {
+    ) -> PyResult<(usize, Option<Py<RouteBase>>)> {
         let mut state = self.state();
+        let known = state.engine.index(route.get().tag);
+        let matches = if known.is_none_or(|index| state.forgotten.contains(&index)) {
+            state.matches_of(route.get())
+        } else {
+            Vec::new()
+        };
+        let mut others = matches.iter().map(|(index, _)| &state.routes[*index]);
+        if let Some(other) = others.find(|other| other.get().schema_id != route.get().schema_id) {
+            let other = other.clone_ref(py);
+            drop(state);
+            return Err(unlike_match(py, route.get(), other.get()));
+        }
         let index = state.engine.route(route.get().tag, route.get().codec);
         if index == state.routes.len() {
             let text = &route.get().text;
@@ -140,16 +152,18 @@ impl GraphBase {
             let route = Arc::new(route.clone().unbind());
             let _ = self.held.route(index, &route);
             state.routes.push(route);
-            return (index, None);
+            state.connect_matches(index, matches);
+            return Ok((index, None));
         }
         if state.forgotten.remove(&index) && state.engine.unused(index) {
             state.engine.set_codec(index, route.get().codec);
+            state.connect_matches(index, matches);
             self.replace_route(state, index, route);
-            return (index, None);
+            return Ok((index, None));
         }
         let known = state.routes[index].clone_ref(py);
         drop(state);
-        (index, Some(known).filter(|known| !known.is(route)))
+        Ok((index, Some(known).filter(|known| !known.is(route))))
     }
 
     fn replace_route(
@@ -213,11 +227,24 @@ impl GraphBase {
 pub(crate) fn forget_routes(graph: &GraphBase, routes: Vec<Bound<'_, RouteBase>>) {
     let tags: Vec<_> = routes.into_iter().map(|route| route.get().tag).collect();
     let State {
-        engine, forgotten, ..
+        engine,
+        forgotten,
+        patterns,
+        ..
     } = &mut *graph.state();
     let known = tags.into_iter().filter_map(|tag| engine.index(tag));
     forgotten.extend(known.filter(|index| engine.unused(*index)));
+    patterns.retain(|index| !forgotten.contains(index));
     graph.renumber();
+}
+
+fn unlike_match(py: Python<'_>, route: &RouteBase, other: &RouteBase) -> PyErr {
+    let what = format!(
+        "{} and {} have different schemas, but one has the events of the other",
+        route.text, other.text
+    );
+    let fix = "make the single route with `of` from the one with placeholders";
+    error(py, "SchemaMismatch", &what, fix, ("route", &route.text))
 }
 
 fn refused(

@@ -67,6 +67,7 @@ impl Engine {
             kind,
             spent: Spent::default(),
             window,
+            key: None,
             ledger,
         };
         self.gates += usize::from(edge.is_gate());

@@ -225,6 +225,12 @@ impl Engine {
     pub(super) fn arrive(&mut self, route: usize, event: &Arc<Event>) {
         self.record(event);
         self.note(event);
+        self.hand_out(route, event);
+    }
+
+    /// Like `arrive`, without a span and a transcript.
+    #[inline]
+    pub(super) fn hand_out(&mut self, route: usize, event: &Arc<Event>) {
         self.now = self.now.max(event.ingest);
         let r = &mut self.routes[route];
         r.keep(event);
@@ -344,6 +350,9 @@ impl Engine {
     /// Publish an event on the sink of a connection.
     pub(super) fn forward(&mut self, edge: u32, to: (usize, bool), event: &Event) {
         if self.may_forward(edge, to, event.id(), event.taints) {
+            if let Some(key) = self.edges[&edge].key.clone() {
+                return self.arrive_with_key(to.0, event, key);
+            }
             let (item, name) = (
                 Item::enter(event, Value::None, 0),
                 self.edges[&edge].label.clone(),

@@ -74,7 +74,7 @@ impl Engine {
             Kind::Port(node, stage, port, _) => (node, stage, port),
             Kind::Forward(sink, propagate) => {
                 // After a fork, the parent is of another incarnation.
-                if related(&brief.id, &self.next_id(sink)) {
+                if edge.key.is_none() && related(&brief.id, &self.next_id(sink)) {
                     return self
                         .may_forward(id, (sink, propagate), brief.id, brief.taints)
                         .then_some(sink);

@@ -708,7 +708,9 @@ def batch_events(
     producer: bytes,
     incarnation: bytes,
     taints: Iterable[str],
+    key: str | None = None,
 ) -> list[Event[_T]]: ...
+def placeholder_key(pattern: str, route: str) -> str | None: ...
 def slice_batch(
     meta: bytes, payload: bytes | None, source: tuple[bytes, bytes, bytes], start: int, stop: int
 ) -> tuple[bytes, bytes]: ...

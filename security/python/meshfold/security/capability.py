@@ -60,8 +60,8 @@ def check_pattern(pattern: str) -> None:
 
 
 def matches(pattern: str, address: Address) -> bool:
-    """Return whether the pattern matches the address."""
-    return pattern_covers(pattern, address.text)
+    """Return whether the pattern matches the address. If that has placeholders, it must match every name in their places."""
+    return pattern_covers(pattern, address.pattern)
 
 
 def pattern_covers(parent: str, child: str) -> bool:

@@ -2,27 +2,34 @@
 
 Invariants: two addresses never have the same text; every token has 1 to 48 bytes of `[a-z0-9-]` and `_hh` escapes; `parse`
 accepts only canonical text, so text -> address -> text returns the same text.
+
+Owner, family and stream may be a **placeholder**, such as `{vehicle}`. Such an address stands for all that have any name there.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
 
+from meshfold._native import placeholder_key
 from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.registry import LAYERS, PLANES, VARIANT_PLANES
 
-__all__ = ("TOKEN_BYTES_MAX", "Address", "escape_token", "unescape_token")
+__all__ = ("TOKEN_BYTES_MAX", "Address", "escape_token", "is_placeholder", "unescape_token")
 
 TOKEN_BYTES_MAX: Final = 48
 #: Names that brokers and this runtime use. Routes cannot use them, so that listings stay unambiguous.
 _RESERVED: Final = frozenset(("$js", "$sys", "$kv", "$o", "raft", "_mf", "_inbox"))
 _PLAIN: Final = frozenset(b"abcdefghijklmnopqrstuvwxyz0123456789-")
 _TOKEN: Final = re.compile(r"(?:[a-z0-9-]|_[0-9a-f]{2})+")
+#: A placeholder as users write it, and as a token.
+_PLACEHOLDER: Final = re.compile(r"\{[a-z][a-z0-9_]*\}")
+_PLACEHOLDER_TOKEN: Final = re.compile(r"_7b[a-z](?:[a-z0-9]|_5f)*_7d")
 
 
 def escape_token(text: str) -> str:
@@ -78,6 +85,20 @@ def unescape_token(token: str) -> str:
             item=token,
         )
     return text
+
+
+def is_placeholder(text: str) -> bool:
+    """Return whether plain text is a placeholder: a name of `a-z 0-9 _` in braces."""
+    return _PLACEHOLDER.fullmatch(text) is not None
+
+
+def _split(text: str, separator: str) -> list[str]:
+    tokens = text.split(separator)
+    return (
+        [escape_token(token) if is_placeholder(token) else token for token in tokens]
+        if "{" in text
+        else tokens
+    )
 
 
 @dataclass(frozen=True)
@@ -140,11 +161,11 @@ class Address:
         :raises WiringError: if `text` has neither form; the message names the invalid token
         """
         if "/" in text:
-            tokens = text.split("/")
+            tokens = _split(text, "/")
             if len(tokens) == 3:
                 return cls("read", "logical", tokens[0], tokens[1], tokens[2], "meta")
         else:
-            tokens = text.split(".")
+            tokens = _split(text, ".")
             if len(tokens) == 6:
                 return cls(*tokens)
         raise WiringError(
@@ -166,9 +187,35 @@ class Address:
     @cached_property
     def short(self) -> str:
         """`owner/family/stream` if plane, layer and variant are the defaults, else the full form."""
+        tokens: Sequence[str] = self.tokens
+        if self.placeholders:
+            tokens = [unescape_token(token) if token in self.placeholders else token for token in tokens]
         if (self.plane, self.layer, self.variant) == ("read", "logical", "meta"):
-            return f"{self.owner}/{self.family}/{self.stream}"
-        return self.text
+            return "/".join(tokens[2:5])
+        return ".".join(tokens)
+
+    @property
+    def placeholders(self) -> tuple[str, ...]:
+        """The tokens that are placeholders, in order."""
+        return tuple(filter(_PLACEHOLDER_TOKEN.fullmatch, self.tokens)) if "_7b" in self.text else ()
+
+    @property
+    def pattern(self) -> str:
+        """The full form with `*` for each placeholder, as in grants and subscriptions."""
+        if not (placeholders := self.placeholders):
+            return self.text
+        return ".".join("*" if token in placeholders else token for token in self.tokens)
+
+    def key_of(self, other: Address) -> str | None:
+        """Return the names that another address has in the places of the placeholders, joined by `/`.
+
+        None if it does not match. An address without placeholders matches none, and one with them is matched by none.
+        """
+        return placeholder_key(self.short, other.short) if self.placeholders else None
+
+    def covers(self, other: Address) -> bool:
+        """Return whether this is the other address, or its placeholders match that."""
+        return self == other or self.key_of(other) is not None
 
     @cached_property
     def digest(self) -> bytes:

@@ -7,8 +7,8 @@ from functools import cached_property
 from typing import Any, Generic, Literal, TypeVar, get_args
 
 from meshfold._native import RouteBase
-from meshfold.core.errors import SchemaMismatch
-from meshfold.core.model.address import Address, escape_token
+from meshfold.core.errors import SchemaMismatch, WiringError
+from meshfold.core.model.address import Address, escape_token, is_placeholder, unescape_token
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.schema import Schema
 
@@ -33,6 +33,12 @@ class Route(RouteBase, Generic[T]):
     def __new__(
         cls, addr: Address, schema: Schema[T], secrecy: Secrecy = "sealed", shreddable: bool = False
     ) -> Route[T]:
+        if secrecy == "group" and addr.placeholders:
+            raise WiringError(
+                f"the events of {addr.short} are not signed, so nothing would prove their key",
+                fix='use secrecy="sealed"',
+                item="secrecy",
+            )
         self = super().__new__(cls, addr.tag, schema.kind, schema, addr.short)
         self.addr = addr
         self.schema = schema
@@ -54,6 +60,44 @@ class Route(RouteBase, Generic[T]):
     def tag(self) -> bytes:
         """The 8 bytes that identify the address in event ids."""
         return self.addr.tag
+
+    @property
+    def placeholders(self) -> tuple[str, ...]:
+        """The names of its placeholders, in order: `("vehicle",)` for `{vehicle}/gps/position`.
+
+        A route with placeholders has the events of all routes that match it. Their key is the name in the place of the
+        placeholder. Several names are joined by `/`.
+        """
+        return tuple(unescape_token(token)[1:-1] for token in self.addr.placeholders)
+
+    def of(self, *names: str) -> Route[T]:
+        """Return the route that has these names in the places of the placeholders. Publish on that one.
+
+        >>> kilns = route("{kiln}", "thermal", "celsius", schema=Schema.float())
+        >>> event = graph.publish(kilns.of("kiln-7"), 21.5)
+        >>> event.route
+        <Route kiln-7/thermal/celsius of float>
+
+        :param names: plain text, one for each placeholder
+        :raises WiringError: if there are more or fewer, or one cannot be a part of a route
+        """
+        placeholders = self.addr.placeholders
+        if len(names) != len(placeholders) or not all(isinstance(name, str) for name in names):
+            raise WiringError(
+                f"{self.text} has {len(placeholders)} placeholders, which {names!r} do not fill",
+                fix="pass one text for each",
+                item=self.text,
+            )
+        if any(map(is_placeholder, names)):
+            raise WiringError(f"a placeholder cannot fill one of {self.text}", item=self.text)
+        tokens = map(escape_token, names)
+        return self.at(
+            Address(*(next(tokens) if part in placeholders else part for part in self.addr.tokens))
+        )
+
+    def at(self, address: Address) -> Route[T]:
+        """Return a route like this one, with another address."""
+        return Route(address, self.schema, self.secrecy, self.shreddable)
 
     @classmethod
     def parse(cls, text: str, schema: Schema[T]) -> Route[T]:
