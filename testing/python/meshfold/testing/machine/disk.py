@@ -111,6 +111,8 @@ def connect_database(process: Process, *arguments: Any, **options: Any) -> sqlit
     """`sqlite3.connect`. When the process ends, the connection is closed, and an open transaction is rolled back."""
     # The turns of an event loop are not always run by the same real thread.
     options["check_same_thread"] = False
+    # Nothing else runs while SQLite waits for a lock, so that would only cost real time.
+    options["timeout"] = 0
     database: sqlite3.Connection = _REAL["connect"](*arguments, **{"factory": _Database, **options})
     if isinstance(database, _Database):
         database.process = process
