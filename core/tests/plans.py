@@ -219,8 +219,11 @@ def forward(graph: Graph) -> None:
 
 def streams(graph: Graph) -> None:
     graph.pipe(IN).map(value + 1).into(OUT)
-    graph.stream(OUT, capacity=7)
-    graph.stream(IN, capacity=10_000, overflow="reject")
+    # The graph keeps them, or they would detach.
+    vars(graph)["unread"] = (
+        graph.stream(OUT, capacity=7),
+        graph.stream(IN, capacity=10_000, overflow="reject"),
+    )
 
 
 def scatter(graph: Graph) -> None:

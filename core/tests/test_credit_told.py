@@ -21,7 +21,7 @@ SUMS = route("loop", "test", "sums", schema=Schema.float())
 def test_the_query_tells_the_credit_of_the_moment() -> None:
     graph = Graph()
     stream = graph.stream(A, capacity=4, overflow="block")
-    graph.stream(OTHER, capacity=2)
+    _unread = graph.stream(OTHER, capacity=2)
     graph.publish_many(A, [1, 2, 3])
 
     def told() -> list[object]:

@@ -29,7 +29,7 @@ def told(event: Event[Any]) -> tuple[Any, ...]:
 @pytest.mark.parametrize("reader", READERS)
 def test_an_event_that_is_kept_stays_as_it_was(reader: str) -> None:
     graph = Graph()
-    READERS[reader](graph)
+    _attached = READERS[reader](graph)
     kept: list[tuple[Event[Any], tuple[Any, ...]]] = []
     for number in range(300):
         event: Event[Any] = graph.publish(IN, float(number))

@@ -98,7 +98,7 @@ def test_bytes_are_counted_and_duplicates_cost_nothing() -> None:
 
 def test_what_is_no_batch_is_refused_even_where_others_wait() -> None:
     graph = Graph()
-    graph.stream(IN, capacity=1, overflow="block")
+    _unread = graph.stream(IN, capacity=1, overflow="block")
     inlet = graph.links.inlet(IN)
     (whole,) = batches(IN, [1, 2], 2)
     assert push(inlet, whole).held == 1

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     )
     from meshfold.core.actors import Actor, In, Network, Out, Tick, template
     from meshfold.core.actors.actor import actor
-    from meshfold.mesh import Bridge, Job, LocalMesh, Node, Work, WorkQueue, run_app
+    from meshfold.mesh import Bridge, Job, LocalMesh, Node, Work, WorkQueue
 
     __version__: str
 
@@ -86,14 +86,13 @@ __all__ = (
     "mean",
     "min_",
     "route",
-    "run_app",
     "sum_",
     "template",
     "value",
 )
 
 _OF_ACTORS = ("Actor", "In", "Network", "Out", "Tick", "actor", "template")
-_OF_MESH = ("Bridge", "Job", "LocalMesh", "Node", "Work", "WorkQueue", "run_app")
+_OF_MESH = ("Bridge", "Job", "LocalMesh", "Node", "Work", "WorkQueue")
 
 
 def _load(name: str) -> object:

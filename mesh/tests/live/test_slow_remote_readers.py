@@ -108,7 +108,7 @@ async def test_the_snapshot_shows_who_holds_a_route_up_and_how_much_it_still_tak
 ) -> None:
     async with joined(mesh) as (hub, edge):
         assert edge.graph.flow.snapshot(NUMBERS).leaving is None
-        hub.graph.stream(NUMBERS, capacity=16, overflow="block")
+        _unread = hub.graph.stream(NUMBERS, capacity=16, overflow="block")
         await told(edge)
         assert edge.graph.flow.snapshot(NUMBERS).leaving == 16
         edge.graph.publish_many(NUMBERS, list(range(100)))
@@ -132,7 +132,7 @@ async def test_a_reader_that_vanishes_holds_the_others_up_no_longer_than_it_coun
         await hub.read(NUMBERS).ready(WAIT_S)
         await slow.read(NUMBERS).ready(WAIT_S)
         everything = hub.graph.stream(NUMBERS, capacity=4096)
-        slow.graph.stream(NUMBERS, capacity=8, overflow="block")
+        _unread = slow.graph.stream(NUMBERS, capacity=8, overflow="block")
         await until(lambda: "operator" in out(edge)["credit"]["readers"])
         edge.graph.publish_many(NUMBERS, list(range(1000)))
         await until(lambda: out(edge)["delivered"] == 8)
@@ -301,12 +301,12 @@ async def test_an_isolated_share_waits_for_nobody_and_a_lossy_reader_holds_nobod
     mesh: LocalMesh,
 ) -> None:
     async with joined(mesh, flow=FlowPolicy(backpressure="isolate")) as (hub, edge):
-        hub.graph.stream(NUMBERS, capacity=4, overflow="block")
+        _unread = hub.graph.stream(NUMBERS, capacity=4, overflow="block")
         edge.graph.publish_many(NUMBERS, list(range(100)))
         await until(lambda: out(edge)["delivered"] == 100)
         assert out(edge)["credit"] == {}
     async with joined(mesh) as (hub, edge):
-        hub.graph.stream(NUMBERS, capacity=4)
+        _unread = hub.graph.stream(NUMBERS, capacity=4)
         edge.graph.publish_many(NUMBERS, list(range(100)))
         await until(lambda: coming(hub)["delivered"] == 100)
         assert (coming(hub)["credit_words"], out(edge)["credit"]["readers"]) == (0, {})

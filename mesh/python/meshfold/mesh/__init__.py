@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from meshfold.mesh.node import Member as Member
     from meshfold.mesh.node import Node
     from meshfold.mesh.node import WriteAnswer as WriteAnswer
-    from meshfold.mesh.node.apps.runner import run_app
     from meshfold.mesh.node.handling import Handler as Handler
     from meshfold.mesh.node.local import LocalMesh
     from meshfold.mesh.node.placement import NodePlacement
@@ -51,7 +50,6 @@ __all__ = (
     "Work",
     "WorkQueue",
     "not_before",
-    "run_app",
 )
 
 _HOMES = {
@@ -79,7 +77,6 @@ _HOMES = {
     "WorkQueue": "meshfold.mesh.work.queues.work_queue",
     "not_before": "meshfold.mesh.work.queues.delay",
     "WriteAnswer": "meshfold.mesh.node",
-    "run_app": "meshfold.mesh.node.apps.runner",
     **dict.fromkeys(
         ("ConfigError", "MeshError", "TooLarge", "TransportClosed", "TransportTimeout"),
         "meshfold.core.errors",

@@ -49,6 +49,8 @@ class QueueNote(EdgeNote, ABC):
         #: how often the observer has raised, and its last error. They are set before `handled`
         self.failures = 0
         self.error = ""
+        #: whether a saved position depends on it. Then it stays when nobody refers to its stream, or events would pass unread
+        self.holds_position = False
 
     @property
     def may_drop(self) -> bool:

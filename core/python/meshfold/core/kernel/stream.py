@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from meshfold.core.concurrency.iteration import Blocking, Readable, Wake
 from meshfold.core.durations import Duration, to_seconds
+from meshfold.core.errors import MeshfoldError
 from meshfold.core.kernel.columns import Columns, check_columnar, take_columns
 from meshfold.core.kernel.edge import Subscription
 from meshfold.core.model.event import Event
@@ -24,7 +26,8 @@ T = TypeVar("T")
 class Stream(Subscription, Readable[Event[T]], Generic[T]):
     """The events of a route, in order. Made by `Kernel.stream`.
 
-    Read it with `async for event in stream` or `for event in stream.blocking(timeout)`.
+    Read it with `async for event in stream` or `for event in stream.blocking(timeout)`. It is closed when nothing refers
+    to it any more, unless a named reader of the store has to know which events were not read.
     """
 
     def __init__(self, graph: GraphBase, queue: Queue, wake: Wake, r: Route[T], note: QueueNote) -> None:
@@ -33,10 +36,23 @@ class Stream(Subscription, Readable[Event[T]], Generic[T]):
         self._route = r
         self.wake = wake
         self._progress = note
+        self._is_unwanted: Callable[[Event[T]], bool] | None = None
+
+    def leave_out(self, is_unwanted: Callable[[Event[T]], bool]) -> None:
+        """Skip the events for which a function is true. They count as delivered, and `columns` still has them."""
+        self._is_unwanted = is_unwanted
+
+    def __del__(self) -> None:
+        if not self._progress.holds_position:
+            # After a fork the graph of a node refuses every call.
+            with contextlib.suppress(MeshfoldError):
+                self.close()
 
     def poll(self) -> tuple[Event[T]] | tuple[()] | None:
         # One at a time, so that a reader that stops leaves the rest in the queue.
         event = self._queue.pop()
+        while self._is_unwanted is not None and event is not None and self._is_unwanted(event):
+            event = self._queue.pop()
         if event is not None:
             return (event,)
         self._progress.found_empty()
@@ -54,7 +70,8 @@ class Stream(Subscription, Readable[Event[T]], Generic[T]):
         :param timeout: end after this many seconds without an event. None: wait without limit
         :raises KeyboardInterrupt: if the wait is interrupted; the iterator can still be used
         """
-        return self._queue.iterate(super().blocking(timeout))
+        events = super().blocking(timeout)
+        return self._queue.iterate(events) if self._is_unwanted is None else events
 
     def columns(self, timeout: Duration | None = None) -> Iterator[Columns]:
         """Iterate like `blocking`, but over `Columns` of all waiting events, without a Python object for each event.

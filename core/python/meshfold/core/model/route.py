@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, Generic, Literal, TypeVar, get_args
+from types import UnionType
+from typing import Any, Final, Generic, Literal, TypedDict, TypeVar, Unpack, get_args, overload
 
 from meshfold._native import RouteBase
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import SchemaMismatch, WiringError
 from meshfold.core.model.address import Address, escape_token, is_placeholder, unescape_token
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.schema import Schema
 
-__all__ = ("Route", "Secrecy", "require_same_schema", "route")
+__all__ = ("Contract", "Route", "Secrecy", "as_schema", "path_parts", "require_same_schema", "route")
 
 T = TypeVar("T")
 U = TypeVar("U")
 Secrecy = Literal["sealed", "group", "none"]
+Contract = Literal["at_most_once", "at_least_once", "effectively_once", "latest"]
+_KEEP_S_MAX: Final = 366 * 86_400
 
 
 class Route(RouteBase, Generic[T]):
@@ -29,9 +35,18 @@ class Route(RouteBase, Generic[T]):
     schema: Schema[T]
     secrecy: Secrecy
     shreddable: bool
+    #: whether and how the mesh stores its events, and for how long. A graph alone ignores both
+    contract: Contract
+    keep: str | None
 
     def __new__(
-        cls, addr: Address, schema: Schema[T], secrecy: Secrecy = "sealed", shreddable: bool = False
+        cls,
+        addr: Address,
+        schema: Schema[T],
+        secrecy: Secrecy = "sealed",
+        shreddable: bool = False,
+        contract: Contract = "at_most_once",
+        keep: str | None = None,
     ) -> Route[T]:
         if secrecy == "group" and addr.placeholders:
             raise WiringError(
@@ -44,7 +59,14 @@ class Route(RouteBase, Generic[T]):
         self.schema = schema
         self.secrecy = secrecy
         self.shreddable = shreddable
+        self.contract = contract
+        self.keep = keep
         return self
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether it was declared with a contract that stores its events."""
+        return self.contract != "at_most_once"
 
     @cached_property
     def address(self) -> str:
@@ -97,7 +119,7 @@ class Route(RouteBase, Generic[T]):
 
     def at(self, address: Address) -> Route[T]:
         """Return a route like this one, with another address."""
-        return Route(address, self.schema, self.secrecy, self.shreddable)
+        return Route(address, self.schema, self.secrecy, self.shreddable, self.contract, self.keep)
 
     @classmethod
     def parse(cls, text: str, schema: Schema[T]) -> Route[T]:
@@ -125,7 +147,7 @@ class Route(RouteBase, Generic[T]):
         return Route(addr, schema, self.secrecy, self.shreddable)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self.addr, self.schema, self.secrecy, self.shreddable)
+        return type(self), (self.addr, self.schema, self.secrecy, self.shreddable, self.contract, self.keep)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Route) and other.addr == self.addr and other.schema.id == self.schema.id
@@ -137,32 +159,63 @@ class Route(RouteBase, Generic[T]):
         return f"<Route {self.text} of {self.schema.name}>"
 
 
+class _Options(TypedDict, total=False):
+    keep: Duration | None
+    contract: Contract | None
+    plane: str
+    layer: str
+    variant: str
+    secrecy: Secrecy
+    shreddable: bool
+
+
+@overload
+def route(path: str, /, schema: Schema[T] | type[T], **options: Unpack[_Options]) -> Route[T]: ...
+
+
+@overload
+def route(path: str, /, schema: UnionType, **options: Unpack[_Options]) -> Route[Any]: ...
+
+
+@overload
 def route(
-    owner: str,
-    family: str,
-    stream: str,
-    *,
-    schema: Schema[T],
+    owner: str, family: str, stream: str, /, schema: Schema[T] | type[T], **options: Unpack[_Options]
+) -> Route[T]: ...
+
+
+@overload
+def route(
+    owner: str, family: str, stream: str, /, schema: UnionType, **options: Unpack[_Options]
+) -> Route[Any]: ...
+
+
+def route(
+    *path: Any,
+    schema: Any = None,
+    keep: Duration | None = None,
+    contract: Contract | None = None,
     plane: str = "read",
     layer: str = "logical",
     variant: str = "meta",
     secrecy: Secrecy = "sealed",
     shreddable: bool = False,
-) -> Route[T]:
+) -> Route[Any]:
     """Return a route: a typed address for events. Processes that declare equal routes can exchange events.
 
-    >>> celsius = route("kiln-7", "thermal", "celsius", schema=Schema.float("°C"))
-    >>> celsius
+    >>> route("kiln-7/thermal/celsius", float)
     <Route kiln-7/thermal/celsius of float>
-    >>> celsius.address
+    >>> route("shop/sales/cents", int, keep="7d").contract
+    'at_least_once'
+    >>> route("kiln-7", "thermal", "celsius", schema=Schema.float("°C")).address
     'read.logical.kiln-7.thermal.celsius.meta'
 
 
-    :param owner: the device or service that publishes. Plain text, like `family` and `stream`: each is escaped and may then
-        have 48 bytes
-    :param family: the group of streams, such as `thermal`
-    :param stream: the name of the stream in its family
-    :param schema: the type of the values
+    :param path: `OWNER/FAMILY/STREAM`, or these three parts singly. The owner is the device or service that publishes, and
+        the family a group of its streams. A part may be a placeholder. Each is plain text: it is escaped, and may then have 48 bytes
+    :param schema: the type of the values, or a `Schema`. It may also follow the path without its name
+    :param keep: makes the route durable: how long the mesh stores its events, such as `"7d"` or `"forever"`
+    :param contract: what `Node.share` describes. None: `at_least_once` with `keep`, else `at_most_once`. Producers and
+        readers follow it, unless they pass another one
     :param plane: `read`, `write`, `state`, `query` or `debug`
     :param layer: `logical`, `raw`, `bulk`, `internal`, `shadow` or `ephemeral`
     :param variant: the role of the route on its plane, such as `meta`, `event`, `request` or `state`
@@ -170,12 +223,73 @@ def route(
         is cheaper, but every reader of the route can forge frames, so owner and reader must both declare it. `none` sends
         plaintext and taints events TRUST_PLAINTEXT
     :param shreddable: use random keys instead of derived ones, so that `meshfold key shred` can make an epoch unreadable
-    :raises WiringError: if a token is empty, reserved or too long, or if plane, layer, variant or secrecy is unknown or does
-        not fit
+    :raises WiringError: if a part is missing, empty, reserved or too long, or an option is unknown or does not fit
+    :raises SchemaMismatch: if the type is not supported
     """
+    if schema is None and len(path) in (2, 4):
+        schema = path[-1]
+        path = path[:-1]
     check_choice("secrecy", secrecy, get_args(Secrecy))
-    address = Address.of(owner, family, stream, plane=plane, layer=layer, variant=variant)
-    return Route(address, schema, secrecy, shreddable)
+    address = Address.of(*path_parts(path), plane=plane, layer=layer, variant=variant)
+    contract = contract or ("at_most_once" if keep is None else "at_least_once")
+    check_choice("contract", contract, get_args(Contract))
+    return Route(address, as_schema(schema), secrecy, shreddable, contract, _keep_text(keep, contract))
+
+
+def path_parts(path: Sequence[object]) -> tuple[str, str, str]:
+    """Return owner, family and stream. They are given in one text, or singly.
+
+    :raises WiringError: if they are not three texts
+    """
+    parts = path
+    if len(path) == 1 and isinstance(path[0], str):
+        parts = path[0].split("/")
+        if any(set(part) & set("{}*>") and not is_placeholder(part) for part in path[0].split("/")):
+            raise WiringError(
+                f"{path[0]!r:.80} is not a route",
+                fix="name each part, or write a placeholder such as {vehicle} for a whole part",
+                item="route",
+            )
+    match parts:
+        case (str(owner), str(family), str(stream)):
+            return owner, family, stream
+        case _:
+            raise WiringError(
+                f"{', '.join(map(repr, path)):.120} is not the path of a route",
+                fix='write it as in route("OWNER/FAMILY/STREAM", float)',
+                item="route",
+            )
+
+
+def as_schema(schema: Any) -> Schema[Any]:
+    """Return a schema as it is, or the schema of a type.
+
+    :raises WiringError: for None or a text
+    :raises SchemaMismatch: if the type is not supported
+    """
+    if schema is None or isinstance(schema, str):
+        raise WiringError(
+            f"{schema!r:.80} is not a schema",
+            fix='name the type of the values, as in route("OWNER/FAMILY/STREAM", float)',
+            item="schema",
+        )
+    known: Any = schema
+    return known if isinstance(schema, Schema) else Schema.of(known)
+
+
+def _keep_text(keep: Duration | None, contract: Contract) -> str | None:
+    if keep is None:
+        return None
+    if contract in ("at_most_once", "latest"):
+        raise WiringError(f"keep= does not apply to `{contract}`", fix="leave one of them out", item="keep")
+    if keep == "forever":
+        return "forever"
+    seconds = to_seconds(keep, "keep")
+    if not 0 < seconds <= _KEEP_S_MAX:
+        raise WiringError(
+            f"keep cannot be {keep!r}", fix='use a time of at most 366 days, or "forever"', item="keep"
+        )
+    return keep if isinstance(keep, str) else f"{math.ceil(seconds)}s"
 
 
 def require_same_schema(source: Route[Any], sink: Route[Any], fix: str) -> None:

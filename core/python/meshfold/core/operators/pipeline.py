@@ -14,6 +14,7 @@ from meshfold.core.concurrency.async_functions import refuse_async
 from meshfold.core.durations import Duration, EventDuration, event_ns, positive_ns, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.route import Route, require_same_schema
+from meshfold.core.operators.ends import PipelineEnds, connected
 from meshfold.core.operators.engine_spec import (
     EngineSpec,
     event_clock,
@@ -30,7 +31,7 @@ from meshfold.core.operators.stage import (
     computed,
 )
 from meshfold.core.operators.value_queue import ValueQueue
-from meshfold.core.operators.value_stream import ValueStream
+from meshfold.core.operators.value_stream import ValueFeed, ValueStream
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
@@ -67,12 +68,14 @@ class Pipeline(Generic[T]):
         *,
         replay: bool = False,
         label: str = "pipe",
+        ends: PipelineEnds | None = None,
     ) -> None:
         self._graph = graph
         self._source = source
         self._stages = stages
         self._replay = replay
         self._label = label
+        self._ends = ends
 
     def stage(self, *stages: Stage, label: str | None = None) -> Pipeline[Any]:
         """Append stages. Use it for operators that have no method of their own.
@@ -85,6 +88,7 @@ class Pipeline(Generic[T]):
             (*self._stages, *stages),
             replay=self._replay,
             label=label or self._label,
+            ends=self._ends,
         )
 
     # Single values
@@ -752,9 +756,8 @@ class Pipeline(Generic[T]):
         """
         name = f"{self._label} {self._source.text}"
         queue: ValueQueue[T] = ValueQueue(name, capacity)
-        values = ValueStream(queue)
-        values.attach(self._install(name, None, values.put, reader=values, queue=queue))
-        return values
+        feed = ValueFeed(queue)
+        return ValueStream(feed, self._install(name, None, feed.put, reader=feed, queue=queue))
 
     def materialize(self, state: Route[T], *, name: str | None = None) -> Operator:
         """Install the pipeline and publish its results on a state route.
@@ -790,4 +793,4 @@ class Pipeline(Generic[T]):
             plan.add(stage)
         spec = plan.finish(name, self._label, sink, exclusive=exclusive)
         installed = Installed(spec, tuple(plan.routes), plan.functions, observer, reader, queue)
-        return Operator(self._graph, install(self._graph, installed))
+        return connected(Operator(self._graph, install(self._graph, installed)), installed, self._ends)

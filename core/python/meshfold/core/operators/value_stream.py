@@ -2,55 +2,77 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Readable, Wake
+from meshfold.core.errors import MeshfoldError
 
 if TYPE_CHECKING:
     from meshfold.core.operators.operator import Operator
     from meshfold.core.operators.value_queue import ValueQueue
 
-__all__ = ("ValueStream",)
+__all__ = ("ValueFeed", "ValueStream")
 
 T = TypeVar("T")
+
+
+class ValueFeed(Closing, Generic[T]):
+    """The end of a stream that the graph holds. It does not refer to the stream, so that an abandoned one is noticed."""
+
+    def __init__(self, queue: ValueQueue[T]) -> None:
+        self.queue = queue
+        self.wake = Wake()
+        #: the operator whose results it gets
+        self.operator: Operator | None = None
+
+    def put(self, value: T) -> None:
+        """Add a value. Called by the engine while it processes an event."""
+        self.queue.put(value)
+        self.wake()
+
+    def close(self) -> None:
+        """Close the operator and the queue. Idempotent."""
+        if self.operator is not None:
+            self.operator.close()
+        self.queue.close()
+        self.wake()
 
 
 class ValueStream(Readable[T], Generic[T]):
     """The results of a pipeline, in order. Made by `Pipeline.stream`.
 
-    Read it with `async for value in stream` or `for value in stream.blocking(timeout)`.
+    Read it with `async for value in stream` or `for value in stream.blocking(timeout)`. The pipeline is removed when nothing
+    refers to the stream any more, as for `Stream`.
     """
 
-    def __init__(self, queue: ValueQueue[T]) -> None:
-        self._queue = queue
-        self.wake = Wake()
-        self._operator: Operator | None = None
+    def __init__(self, feed: ValueFeed[T], operator: Operator) -> None:
+        feed.operator = operator
+        self._feed = feed
+        self._queue = feed.queue
+        self.wake = feed.wake
+        #: the operator whose results this stream reads
+        self.operator = operator
         self._asked = False
+
+    def __del__(self) -> None:
+        if not self._queue.holds_position:
+            # Not `close` of the queue, because a finalizer must not wait for a lock.
+            self._queue.closed = True
+            with contextlib.suppress(MeshfoldError):
+                self.operator.close()
 
     @property
     def dropped(self) -> int:
         """The number of values that were dropped because the reader was too slow."""
         return self._queue.dropped
 
-    def attach(self, operator: Operator) -> None:
-        """Set the operator that is closed with this stream."""
-        self._operator = operator
-
-    @property
-    def operator(self) -> Operator | None:
-        """The operator whose results this stream reads."""
-        return self._operator
-
-    def put(self, value: T) -> None:
-        """Add a value. Called by the engine while it processes an event."""
-        self._queue.put(value)
-        self.wake()
-
     def poll(self) -> tuple[T] | tuple[()] | None:
-        if not self._asked and self._operator is not None:
+        if not self._asked:
             # Emits the values of `start_with`, which otherwise wait for the next event.
             self._asked = True
-            self._operator.begin()
+            self.operator.begin()
         return self._queue.poll()
 
     def _interrupted(self, error: BaseException) -> None:
@@ -61,7 +83,4 @@ class ValueStream(Readable[T], Generic[T]):
 
     def close(self) -> None:
         """Close the operator. Values that are waiting can still be read. Idempotent."""
-        if self._operator is not None:
-            self._operator.close()
-        self._queue.close()
-        self.wake()
+        self._feed.close()

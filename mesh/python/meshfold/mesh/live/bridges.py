@@ -154,6 +154,11 @@ class Bridges:
         bridge = self.outgoing.get(address)
         return None if bridge is None or bridge.state == "closed" else bridge.route
 
+    def is_read(self, address: str) -> bool:
+        """Whether an open bridge brings a route into the node's graph, live or from the store."""
+        readers = (self.incoming.get(address), self.stored.get(address))
+        return any(reader is not None and reader.state != "closed" for reader in readers)
+
     def readers(self) -> list[RouteReader]:
         """The newest bridge that reads each route."""
         return list({**self.incoming, **self.stored}.values())

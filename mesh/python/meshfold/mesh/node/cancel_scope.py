@@ -43,6 +43,11 @@ class CancelScope:
         self._in_block = True
         self._cancelled = False
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether `cancel` was called."""
+        return self._error is not None
+
     def continue_in_main_thread(self) -> None:
         """Note that the block does not run as a task, because the node has its own event loop in a thread."""
         self._task = None

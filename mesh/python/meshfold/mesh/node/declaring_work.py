@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from meshfold.consensus import LEASE_S
 from meshfold.core import Route
 from meshfold.core.durations import EventDuration
-from meshfold.mesh.node.failover import STATE_BYTES, Failover
+from meshfold.mesh.node.declaring import Declares
+from meshfold.mesh.node.failover import STATE_BYTES
 
 if TYPE_CHECKING:
     from meshfold.core import JoinInput, MailboxDescriptor
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from meshfold.mesh.work.operators_task import Build
     from meshfold.mesh.work.queues.work_queue import WorkQueue
     from meshfold.mesh.work.shuffle import Key
+    from meshfold.mesh.work.task import TaskSpec
     from meshfold.mesh.work.work import Work
 
 __all__ = ("DeclaresWork",)
@@ -24,12 +25,19 @@ __all__ = ("DeclaresWork",)
 T = TypeVar("T")
 
 
-class DeclaresWork(ABC):
+class DeclaresWork(Declares):
     """A base of `Node`."""
 
-    @abstractmethod
-    def _failover(self) -> Failover:
-        """Return the part that runs work. Raises `WiringError` unless the node runs."""
+    def _starter(
+        self, lease_s: float, keep: str, keep_bytes: int | None
+    ) -> Callable[[Sequence[TaskSpec]], Work]:
+        """Return a function that declares a work with these settings."""
+        from meshfold.mesh.store.options import ShareOptions
+
+        options = ShareOptions.of("effectively_once", keep, keep_bytes, None, None, None)
+        return lambda specs: self._declare(
+            specs[0].name.work, lambda session: session.failover.works.start(specs, lease_s, options)
+        )
 
     def singleton(
         self,
@@ -51,7 +59,7 @@ class DeclaresWork(ABC):
         :param name: `a-z 0-9 . _ / -`, short enough for one part of a route
         :param outputs: the routes to store for other nodes. None: all that operators write, except those of the layer `internal`
         :param lease: seconds after which another node takes over from one that has failed, from 0.2 to 60
-        :param keep: how long the broker keeps outputs, and `keep_bytes` how many, as for `share`
+        :param keep: how long the broker keeps outputs that have no `keep` of their own, and `keep_bytes` how many, as for `share`
         :param state_bytes: limit for the state and the outputs of one commit, 1 to 60 MiB. The store holds up to four times as much
         :param afresh: drop the saved state of operators that this version has changed. Otherwise the work fails here, and names them
         :raises GrantDenied: without OWN on `state.internal.work.NAME.>` and on the outputs, or if an input may not be read
@@ -60,7 +68,7 @@ class DeclaresWork(ABC):
         """
         from meshfold.mesh.work.operators_task import OperatorWiring, singleton_spec
 
-        start = self._failover().starter(lease, keep, keep_bytes)
+        start = self._starter(lease, keep, keep_bytes)
         return lambda build: start(
             [singleton_spec(name, OperatorWiring.of(name, build, outputs, afresh=afresh), state_bytes)]
         )
@@ -91,7 +99,7 @@ class DeclaresWork(ABC):
         from meshfold.mesh.work.operators_task import OperatorWiring
         from meshfold.mesh.work.shuffle import partitioned_specs
 
-        start = self._failover().starter(lease, keep, keep_bytes)
+        start = self._starter(lease, keep, keep_bytes)
         keys = {route: by} if isinstance(route, Route) else dict(route)
         return lambda build: start(
             partitioned_specs(
@@ -119,7 +127,7 @@ class DeclaresWork(ABC):
         """
         from meshfold.mesh.work.join import MeshJoinPlan
 
-        start = self._failover().starter(lease, keep, keep_bytes)
+        start = self._starter(lease, keep, keep_bytes)
         return MeshJoinPlan(name, left, right, within, partitions, state_bytes, start, afresh=afresh)
 
     def queue(
@@ -151,6 +159,6 @@ class DeclaresWork(ABC):
         """
         from meshfold.mesh.work.queues.settings import QueueSettings
 
-        failover = self._failover()
         settings = QueueSettings.of(name, jobs, descriptor, results, poison, groups)
-        return failover.queues.declare(settings, failover.starter(lease, keep, keep_bytes) if host else None)
+        start = self._starter(lease, keep, keep_bytes) if host else None
+        return self._declare(name, lambda session: session.failover.queues.declare(settings, start))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -24,10 +23,8 @@ from meshfold.security import Identity, Keyring
 if TYPE_CHECKING:
     from meshfold.mesh.store.lazy_store import LazyStore
     from meshfold.mesh.work.queues.queues import Queues
-    from meshfold.mesh.work.task import TaskSpec
     from meshfold.mesh.work.task_client import TaskClient
     from meshfold.mesh.work.term import Term
-    from meshfold.mesh.work.work import Work
     from meshfold.mesh.work.works import Works
 
 __all__ = ("STATE_BYTES", "Failover")
@@ -119,15 +116,6 @@ class Failover:
     def declared(self) -> list[str]:
         """Return the names of the work and the queues for which this node is a candidate, or would be without a failure."""
         return [] if self._works is None else self._works.names()
-
-    def starter(
-        self, lease_s: float, keep: str, keep_bytes: int | None
-    ) -> Callable[[Sequence[TaskSpec]], Work]:
-        """Return a function that starts a work with these settings."""
-        from meshfold.mesh.store.options import ShareOptions
-
-        options = ShareOptions.of("effectively_once", keep, keep_bytes, None, None, None)
-        return lambda specs: self.works.start(specs, lease_s, options)
 
     def terms(self) -> list[Term]:
         """Return the terms of the tasks that this node runs."""

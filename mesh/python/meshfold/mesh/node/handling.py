@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 from meshfold.core import Retry, Route
 from meshfold.core.durations import Duration
-from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live import Bridge
-
-if TYPE_CHECKING:
-    from meshfold.mesh.live.handler_spec import HandlerSpec
-    from meshfold.mesh.store.options import ReadOptions
+from meshfold.mesh.node.declaring import Declares
 
 __all__ = ("Handler", "HandlesEvents")
 
@@ -27,9 +22,7 @@ Result = TypeVar("Result")
 class Handler(Generic[Argument, Result]):
     """A function that a node calls with the events of a route. Made by `Node.on`. Calling it calls the function, as a test may."""
 
-    def __init__(
-        self, function: Callable[[Argument], Result], name: str, run: Callable[[], Bridge | None]
-    ) -> None:
+    def __init__(self, function: Callable[[Argument], Result], name: str, run: Bridge) -> None:
         self._function = function
         #: the name of its position and its dead letters, as `meshfold reader ls` shows it
         self.name = name
@@ -38,19 +31,9 @@ class Handler(Generic[Argument, Result]):
     def __call__(self, argument: Argument, /) -> Result:
         return self._function(argument)
 
-    def _running(self) -> Bridge:
-        run = self._run()
-        if run is None:
-            raise WiringError(
-                f"the node of {self.name} is not connected",
-                fix="connect it with `async with node`",
-                item=self.name,
-            )
-        return run
-
     def ready(self, timeout: float = 5.0) -> Reply[Bridge]:
         """Wait until the handler gets events. Takes and raises what `Bridge.ready` does."""
-        return self._running().ready(timeout)
+        return self._run.ready(timeout)
 
     @property
     def counters(self) -> dict[str, Any]:
@@ -60,36 +43,18 @@ class Handler(Generic[Argument, Result]):
 
         :raises WiringError: if the node was never connected
         """
-        return self._running().counters
+        return self._run.counters
 
     def close(self) -> Reply[None]:
         """Stop handling events. Calls that run get five seconds to end, and then the position is saved. Idempotent.
 
         :raises WiringError: if the node was never connected
         """
-        return self._running().close()
+        return self._run.close()
 
 
-class RunsHandlers(Protocol):
-    """The parts of a connected node."""
-
-    def run_handler(
-        self, route: Route[Any], spec: HandlerSpec, options: ReadOptions | None, *, is_durable: bool
-    ) -> Bridge:
-        """Start a handler."""
-        ...
-
-
-class HandlesEvents(ABC):
+class HandlesEvents(Declares):
     """The part of `Node` that has its handlers."""
-
-    def __init__(self) -> None:
-        #: those that were declared before the node was entered
-        self._early_handlers: list[Callable[[RunsHandlers], None]] = []
-
-    @abstractmethod
-    def _connected(self) -> RunsHandlers | None:
-        """Return the running parts, or None if the node is not connected."""
 
     def on(
         self,
@@ -130,21 +95,18 @@ class HandlesEvents(ABC):
         from meshfold.mesh.store.options import ReadOptions
 
         check_choice("contract", contract or "at_least_once", ("at_least_once", "at_most_once"))
-        is_durable = contract == "at_least_once" or (since, site) != (None, None)
+        has_history = contract is None and r.contract in ("at_least_once", "effectively_once")
+        is_durable = has_history or contract == "at_least_once" or (since, site) != (None, None)
 
         def decorate(function: Callable[[Argument], Result]) -> Handler[Argument, Result]:
             spec = HandlerSpec.of(function, name, concurrency, retry, batch, linger)
             is_live = contract == "at_most_once"
             options = ReadOptions(contract or "at_least_once", None if is_live else spec.name, since, site)
-            runs: list[Bridge] = []
-
-            def start(host: RunsHandlers) -> None:
-                runs.append(host.run_handler(r, spec, None if is_live else options, is_durable=is_durable))
-
-            if (connected := self._connected()) is None:
-                self._early_handlers.append(start)
-            else:
-                start(connected)
-            return Handler(function, spec.name, lambda: runs[-1] if runs else None)
+            stored = None if is_live else options
+            run = self._declare(
+                f"the handler {spec.name}",
+                lambda session: session.run_handler(r, spec, stored, is_durable=is_durable),
+            )
+            return Handler(function, spec.name, run)
 
         return decorate

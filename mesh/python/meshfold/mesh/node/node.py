@@ -28,7 +28,7 @@ from meshfold.mesh.member.enrolment.find_enrolment import find_enrolment
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.node.cancel_scope import CancelScope, is_requested_end
 from meshfold.mesh.node.declaring_work import DeclaresWork
-from meshfold.mesh.node.failover import Failover
+from meshfold.mesh.node.everyday import Everyday
 from meshfold.mesh.node.handling import HandlesEvents
 from meshfold.mesh.node.inspector import Inspector
 from meshfold.mesh.node.loop_thread import LoopThread
@@ -58,11 +58,14 @@ def _text(path: str | Path | None) -> str | None:
     return None if path is None else str(path)
 
 
-class Node(HandlesEvents, DeclaresWork):
+class Node(Everyday, HandlesEvents, DeclaresWork):
     """A member of a mesh: a local graph, and bridges that carry its routes.
 
     Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With `with` it runs in its own
-    event loop in a thread, and calls block. `on` handles the events of a route. `share` and `read` return bridges.
+    event loop in a thread, and calls block. `run` and `lifespan` enter it, too. It can be entered once.
+
+    Most programs need `publish`, `on`, `stream` and `pipe`. Below them, `share` and `read` return bridges. Handlers, pipelines,
+    bridges and work can be declared before the node is entered. Entering then starts them, and raises their errors.
 
     A node that has joined once, and is no voter, needs no broker and no voter to start. Entering it waits for them for at most four seconds.
     After that it records its durable routes, and connects in the background.
@@ -210,7 +213,7 @@ class Node(HandlesEvents, DeclaresWork):
         self,
         r: Route[Any],
         *,
-        contract: str = "at_most_once",
+        contract: str | None = None,
         express: bool = False,
         fence: Fence | None = None,
         flow: FlowPolicy | None = None,
@@ -223,7 +226,7 @@ class Node(HandlesEvents, DeclaresWork):
     ) -> Bridge:
         """Publish a route of this graph to the mesh from now on. A request route also accepts write requests.
 
-        :param contract: `at_most_once` stores nothing. The others store events on this node's disk and at the broker, in order
+        :param contract: None takes that of the route, and its `keep`. `at_most_once` stores nothing. The others store events on this node's disk and at the broker, in order
             (see `Bridge.reached`): `at_least_once` all; `effectively_once` all, in one write with the positions of this node's
             `effectively_once` readers and the state of its operators; `latest` the newest of each key
         :param express: never wait for more events. Otherwise events that follow a frame within 1 ms are sent together
@@ -247,20 +250,27 @@ class Node(HandlesEvents, DeclaresWork):
         :raises WiringError: if an option does not fit the contract, the route takes no requests and has a fence, a bridge does not
             support the flow, or this node has shared 16,384 routes
         """
-        self._check_contract(contract)
-        if grace is not None:
-            self._running().bridge_factory.rule.limit_grace(r, grace)
-        session = self._running()
+        chosen = contract or r.contract
+        self._check_contract(chosen)
+        if keep is None and chosen in ("at_least_once", "effectively_once"):
+            keep = r.keep
         storing = (keep, keep_bytes, keep_events, outbox_bytes, token)
-        if contract != "at_most_once":
+        options = None
+        if chosen != "at_most_once":
             from meshfold.mesh.store.options import ShareOptions
 
-            return session.store.routes.share(
-                r, ShareOptions.of(contract, *storing), flow, express=express, fence=fence
-            )
-        if any(option is not None for option in storing):
+            options = ShareOptions.of(chosen, *storing)
+        elif any(option is not None for option in storing):
             raise WiringError("at_most_once stores nothing", fix='pass contract="at_least_once"', item=r.text)
-        return session.bridge_factory.share(r, express, fence, flow)
+
+        def start(session: Session) -> Bridge:
+            if grace is not None:
+                session.bridge_factory.rule.limit_grace(r, grace)
+            if options is None:
+                return session.bridge_factory.share(r, express, fence, flow)
+            return session.store.routes.share(r, options, flow, express=express, fence=fence)
+
+        return self._declare(f"the bridge of {r.text}", start)
 
     def store_payload(self, event: Event[Any], timeout: float = 30.0) -> Reply[None]:
         """Copy the file of an event to the broker, encrypted, so that readers can open it while this node is offline.
@@ -289,10 +299,11 @@ class Node(HandlesEvents, DeclaresWork):
     ) -> Bridge:
         """Read a route of another node into this graph: whole events with PAYLOAD_OPEN, else their metadata only.
 
-        Without options it reads live, at most once. With them it reads a durable route from the store, as fast as this graph gives
-        credit, so attach observers first. It gets what was stored since this node has had its right. Earlier events need `reads_since`.
+        A route that is declared as durable is read from the store, and so is any with options. Others are read live, at most once.
+        The store is read as fast as this graph gives credit, so attach observers first. The reader gets
+        what was stored since this node has had its right. Earlier events need `reads_since`.
 
-        :param contract: `at_least_once`, the default with `name` or `since`: after a crash, events that may be repeated are tainted
+        :param contract: `at_least_once`, the default for the store: after a crash, events that may be repeated are tainted
             DELIVERY_DUPLICATED. `effectively_once` saves the position with the operators' state and their output, and restores
             that state. `latest` begins with the newest stored value of each key, whichever contract stored it
         :param name: saves the position in this node's folder; a reader with that name resumes there
@@ -305,18 +316,25 @@ class Node(HandlesEvents, DeclaresWork):
         :raises WiringError: if an option does not fit the contract, this node reads the route with other options, or it reads
             16,384 routes live
         """
-        if contract in (None, "at_most_once") and (name, since, site) == (None, None, None):
-            return self._running().bridge_factory.read(r)
+        what = f"the bridge of {r.text}"
+        if contract is None:
+            is_plain = (name, since, site) == (None, None, None)
+            contract = r.contract if is_plain and r.contract != "effectively_once" else "at_least_once"
+        if contract == "at_most_once" and (name, since, site) == (None, None, None):
+            return self._declare(what, lambda session: session.bridge_factory.read(r))
         from meshfold.mesh.store.options import ReadOptions
 
-        self._check_contract(contract := contract or "at_least_once")
-        session = self._running()
+        self._check_contract(contract)
         options = ReadOptions(contract, name, since, site)
-        source = None
-        if site is not None:
-            source = session.site_parts().source(r, site)
-            source.restrict_queries()
-        return session.store.routes.read(r, options, source)
+
+        def start(session: Session) -> Bridge:
+            source = None
+            if site is not None:
+                source = session.site_parts().source(r, site)
+                source.restrict_queries()
+            return session.store.routes.read(r, options, source)
+
+        return self._declare(what, start)
 
     def merge(self, r: Route[T], sites: Sequence[str | None], *, into: Route[T]) -> Bridge:
         """Read the `latest` route `r` of several sites, and publish one value for each key on `into`, in this graph.
@@ -330,10 +348,12 @@ class Node(HandlesEvents, DeclaresWork):
         :raises GrantDenied: if this node may not open the route of one of the sites
         :raises WiringError: if there is no site or one twice, or `into` is `r` or has a merge already
         """
-        session = self._running()
-        return session.store.routes.merge(
-            into, lambda scope: session.site_parts().merge(scope, r, sites, into)
-        )
+
+        def start(session: Session) -> Bridge:
+            parts = session.site_parts()
+            return session.store.routes.merge(into, lambda scope: parts.merge(scope, r, sites, into))
+
+        return self._declare(f"the merge into {into.text}", start)
 
     async def run_link(
         self, site: str, *, relay: str | None = None, login: Login | None = None, listen: str | None = None
@@ -446,9 +466,6 @@ class Node(HandlesEvents, DeclaresWork):
         :raises WiringError: if the name is invalid
         """
         return Election(name, lambda: self._running().failover.electorate, SystemClock(), self._reply)
-
-    def _failover(self) -> Failover:
-        return self._running().failover
 
     @overload
     def query(
@@ -565,6 +582,9 @@ class Node(HandlesEvents, DeclaresWork):
         check_process(self._pid)
         return self._session
 
+    def _has_failed(self) -> bool:
+        return self._started and self._scope is not None and self._scope.has_failed
+
     def _running(self) -> Session:
         check_process(self._pid)
         if self._session is None:
@@ -585,6 +605,11 @@ class Node(HandlesEvents, DeclaresWork):
 
     async def __aenter__(self) -> Self:
         check_process(self._pid)
+        if self._declarations is None:
+            # Its keys and numbers belong to one run.
+            raise WiringError(
+                f"node {self._name} was entered before", fix="open a new one with `Node.open`", item="node"
+            )
         self._loop = asyncio.get_running_loop()
         scope = self._scope = CancelScope()
         self._serve_health(self._loop)
@@ -601,8 +626,7 @@ class Node(HandlesEvents, DeclaresWork):
         try:
             is_command = self._quiet or not self._stays
             await session.start(self._wait_s, needs_keys=self._needs_keys, is_command=is_command)
-            for start_handler in self._early_handlers:
-                start_handler(session)
+            self._start_declarations(session)
         except BaseException as error:
             await self._end(type(error))
             raise

@@ -352,6 +352,11 @@ class Session:
             self.bridge_factory.rule,
         )
 
+    def shared(self, route: Route[Any]) -> Bridge | None:
+        """Return the open bridge that shares a route. For a route that is declared as durable, only one that stores it."""
+        live = None if route.is_durable else self.bridges.outgoing.get(route.address)
+        return self.store.shared(route.address) or (None if live is None or live.state == "closed" else live)
+
     def run_handler(
         self, route: Route[Any], spec: HandlerSpec, options: ReadOptions | None, *, is_durable: bool
     ) -> Bridge:
@@ -447,6 +452,8 @@ class Session:
         else:
             for step in self._steps(wait_s, needs_keys):
                 await step()
+        if persistent and me.store.restart_state.outboxes_path.exists():
+            self.store.routes.earlier.start()
 
     def _can_start_alone(self) -> bool:
         """Whether this node has joined its mesh, or has run in it. A voter is a part of what the others wait for."""

@@ -7,7 +7,7 @@ import contextlib
 from abc import abstractmethod
 from typing import Any, Final
 
-from meshfold.core import Route
+from meshfold.core import Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch
@@ -35,6 +35,7 @@ class CursorRead(DurableRead):
     """Takes one batch after the other from a cursor. It is ready when it has taken the first, or found that there is none.
 
     :param source: where the batches come from; None is `log`
+    :param graph: None is that of the node
     """
 
     def __init__(
@@ -47,8 +48,9 @@ class CursorRead(DurableRead):
         committer: Committer,
         route: Route[Any],
         options: ReadOptions,
+        graph: Graph | None = None,
     ) -> None:
-        super().__init__(me.graph, me.clock, records.refusals, scope, source or log, route, options)
+        super().__init__(graph or me.graph, me.clock, records.refusals, scope, source or log, route, options)
         self._problems = records.problems
         self.cursor = Cursor(me, self._scope, source or log, committer, route, options)
         self.registration = Registration(self._scope, log, self.cursor.note)

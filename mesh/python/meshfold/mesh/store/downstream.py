@@ -57,7 +57,7 @@ class Downstream:
     """What has become of the events that one reader has delivered.
 
     :param streams: whether an event is unfinished while it waits in a stream, and not only while it waits for an observer
-    :param actors: whether a delivery lasts until the actors are idle. Further deliveries join it meanwhile
+    :param actors: whether a delivery lasts until the actors are idle, as for a saved position. Further deliveries join it meanwhile
     """
 
     def __init__(self, graph: Graph, route: Route[Any], *, streams: bool, actors: bool = False) -> None:
@@ -127,6 +127,7 @@ class Downstream:
         self.has_queues = bool(queues or self._actors)
         for queue in queues:
             self._earlier_failures.setdefault(queue, queue.failures)
+            queue.holds_position |= self._waits_for_actors and not queue.may_drop
         self._can_keep = [queue for queue in queues if queue.overflow is None]
         self._delivery = _Delivery(queues, self._can_keep if keep else [], raised_before)
         for queue in self._delivery.keeping:

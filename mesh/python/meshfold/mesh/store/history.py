@@ -11,7 +11,7 @@ import shlex
 from typing import Any, Final, NamedTuple
 
 from meshfold._native import take_failed, watch_failed
-from meshfold.core import Route
+from meshfold.core import Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Taint
@@ -63,8 +63,9 @@ class HistoryRead(CursorRead):
         committer: Committer,
         route: Route[Any],
         options: ReadOptions,
+        graph: Graph | None = None,
     ) -> None:
-        super().__init__(me, records, scope, log, source, committer, route, options)
+        super().__init__(me, records, scope, log, source, committer, route, options, graph)
         self._node = me.name
         self._committer = committer
         self._in_cut = options.contract == "effectively_once"

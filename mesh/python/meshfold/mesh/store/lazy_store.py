@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshfold.core import Event
 from meshfold.core.concurrency.scope import Scope
+from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.factory import BridgeFactory
 from meshfold.mesh.member.connection import BrokerConnection
@@ -96,6 +97,10 @@ class LazyStore:
             log,
             payloads,
         )
+
+    def shared(self, address: str) -> Bridge | None:
+        """See `DurableRoutes.shared`."""
+        return None if self._routes is None else self._routes.shared(address)
 
     async def fetch_chunk(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
         """See `StoredPayloads.fetch`."""

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
 from meshfold.consensus import Token
+from meshfold.core import Route
 from meshfold.core.errors import ConfigError, WiringError
 from meshfold.mesh.base.durations import parse_duration
 from meshfold.mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN, Retention
@@ -70,6 +71,12 @@ class ShareOptions:
             raise WiringError(f"outbox_bytes must be at least {SIZE_BYTES_MIN}", item="outbox_bytes")
         # The store of `latest` must never be full before a snapshot replaces its entries.
         return cls(contract, retention, size_bytes // 4 if latest else outbox_bytes or SIZE_BYTES, token)
+
+    def for_output(self, route: Route[Any]) -> ShareOptions:
+        """Return the options of a work for one of its outputs. The `keep` of the route replaces that of the work."""
+        if route.keep is None:
+            return self
+        return ShareOptions.of(self.contract, route.keep, self.retention.size_bytes, None, None, None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import sys
 import threading
+from functools import partial
 from typing import Any, Final
 
 from meshfold.core import Route
@@ -19,6 +20,7 @@ from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.downstream import poll_until
+from meshfold.mesh.store.earlier_outboxes import EarlierOutboxes
 from meshfold.mesh.store.entry import EntryHeader
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
@@ -54,6 +56,7 @@ class DurableShare(Bridge):
         scope: Scope,
         log: DurableLog,
         committer: Committer,
+        earlier: EarlierOutboxes,
         route: Route[Any],
         options: ShareOptions,
         flow: FlowPolicy,
@@ -88,7 +91,7 @@ class DurableShare(Bridge):
         self._scope.defer(self._close_queue)
         self._scope.defer(self._storing.close)
         self._scope.defer(self._flush)
-        self._storing.spawn_threadsafe("starting", self._begin)
+        self._storing.spawn_threadsafe("starting", partial(self._begin, earlier))
 
     def _on_ready(self) -> None:
         # Called in the publisher's thread.
@@ -97,11 +100,15 @@ class DurableShare(Bridge):
         else:
             self._scope.call_soon_threadsafe(self._committer.wake)
 
-    async def _begin(self) -> None:
+    async def _open(self, earlier: EarlierOutboxes) -> None:
+        await earlier.hand_over(self.route, self.options)
+        await self.outbox.open()
+
+    async def _begin(self, earlier: EarlierOutboxes) -> None:
         self._committer.outputs.append(self)
         self._loop_thread = threading.get_ident()
         problem = f"outbox of {self.route.text}"
-        while error := await self._storing.attempt("outbox", self.outbox.open, problem=problem):
+        while error := await self._storing.attempt("outbox", partial(self._open, earlier), problem=problem):
             self._fail(error)
             await asyncio.sleep(CONFIRM_S)
         self._committer.wake()

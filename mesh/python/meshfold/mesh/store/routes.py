@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from datetime import datetime
 from functools import partial
 from typing import Any, Final
 
 from meshfold.consensus import Fence
-from meshfold.core import Address, Event, Route
+from meshfold.core import Address, Event, Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
@@ -29,6 +30,7 @@ from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.cursor import note_key
 from meshfold.mesh.store.cursor_read import CursorRead
+from meshfold.mesh.store.earlier_outboxes import EarlierOutboxes
 from meshfold.mesh.store.handler_read import HandlerRead
 from meshfold.mesh.store.history import HistoryRead
 from meshfold.mesh.store.incoming import DurableRead
@@ -40,6 +42,7 @@ from meshfold.mesh.store.outgoing import DurableShare
 from meshfold.mesh.store.payloads import StoredPayloads
 from meshfold.mesh.store.readers import NamedReaders
 from meshfold.mesh.store.source import Source
+from meshfold.mesh.store.tail import TailRead
 from meshfold.mesh.store.writer import RouteWriter
 from meshfold.security import Identity, Keyring
 
@@ -77,6 +80,7 @@ class DurableRoutes:
         self.committer = Committer(
             me.graph, me.clock, records.problems, scope, LocalStore(me.store.restart_state.folder / FILE)
         )
+        self.earlier = EarlierOutboxes(me, scope.child("earlier outboxes"), log, self.committer)
         self._shares: dict[str, DurableShare] = {}
         self._reads: dict[str, DurableRead] = {}
         self._handlers: dict[str, HandlerRead] = {}
@@ -122,6 +126,7 @@ class DurableRoutes:
             self._scope,
             self.log,
             self.committer,
+            self.earlier,
             route,
             options,
             policy,
@@ -129,6 +134,22 @@ class DurableRoutes:
         )
         self._shares[route.address] = bridge
         return bridge
+
+    def shared(self, address: str) -> Bridge | None:
+        """Return the open bridge of a route that is shared durably."""
+        known = self._shares.get(address)
+        return None if known is None or known.state == "closed" else known
+
+    def tail(self, route: Route[Any], graph: Graph, since: datetime) -> None:
+        """Read a route into a graph that has only streams, unless that is done already. Call it in the node's event loop."""
+        key = f"{route.address} for streams"
+        known = self._bridges.stored.get(key)
+        if not self._scope.closing and (not isinstance(known, TailRead) or known.is_closing):
+            options = ReadOptions("at_least_once", None, since)
+            bridge = self._bridges.stored[key] = TailRead(
+                self._me, self._records, self._scope, self.log, None, self.committer, route, options, graph
+            )
+            bridge.start()
 
     def read(self, route: Route[Any], options: ReadOptions, source: Source | None = None) -> Bridge:
         """Read a route from the store, or return its open bridge. See `Node.read`.

@@ -32,7 +32,7 @@ class Outputs:
         #: by address
         self.writers = {
             route.address: durable.writer(
-                sending.child(route.text), route, options, f"{route.address} of {work}"
+                sending.child(route.text), route, options.for_output(route), f"{route.address} of {work}"
             )
             for route in routes
         }

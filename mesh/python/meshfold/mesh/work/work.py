@@ -91,7 +91,7 @@ class Work(Supervised):
         self._records = records
         self._log = durable.log
         self._specs = specs
-        self._keep = options.retention
+        self._options = options
         self._round_s = REPORT_S if len(specs) == 1 else PLACE_S
         self._ttl_s = max(lease_s, 3 * self._round_s)
         inboxes = {spec.name.inbox for spec in specs}
@@ -211,7 +211,7 @@ class Work(Supervised):
             if (stored := await self._log.state(route)) is not None and stored.contract == "latest":
                 raise incomplete_input(route)
         for route in self._outputs:
-            await self._log.declare(route, "effectively_once", self._keep)
+            await self._log.declare(route, "effectively_once", self._options.for_output(route).retention)
 
     async def _prepare(self, candidacy: Candidacy) -> None:
         spec = candidacy.spec

@@ -8,6 +8,7 @@ voter-list  the newest voter list, and the certificates of the issuers
 keys        the last key packet, and when a voter was last heard
 wrap        record of the newest wrapping key (WR1)
 schemas     the schemas with which it has shared live routes
+outboxes    empty; says that the next run has to look for unsent events in `durable.db`
 shredded    epochs of shreddable routes that this node has confirmed to have erased
 """
 
@@ -150,6 +151,11 @@ class RestartState:
         record = WrapRecord.issue(keys, cluster, counter)
         self._write("wrap", record.raw)
         return record
+
+    @property
+    def outboxes_path(self) -> Path:
+        """The file that exists if the node has noted durable routes whose outboxes each run has to send."""
+        return self.folder / "outboxes"
 
     @property
     def shredded_path(self) -> Path:

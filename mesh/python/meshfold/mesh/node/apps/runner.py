@@ -17,7 +17,7 @@ from meshfold.mesh.node import Node
 from meshfold.mesh.node.apps.host_sampler import Sampler, routes_of
 from meshfold.mesh.protocol.route_rows import ONLY_MAX, AskRows
 
-__all__ = ("App", "load_app", "run_app", "run_node")
+__all__ = ("App", "load_app", "run_node")
 
 READY_S: Final = 20.0
 CATALOG_S: Final = 1.0
@@ -95,19 +95,6 @@ def load_app(name: str | None, read: list[str]) -> App:
     if not inspect.iscoroutinefunction(app):
         raise ConfigError(f"{name} is not an `async def app(node, stop)`", item="app")
     return app  # type: ignore[no-any-return]
-
-
-def run_app(node: Node, app: App) -> None:
-    """Connect a node and call `await app(node, stop)`, as `meshfold node run --app` does. Call it in the main thread.
-
-    SIGTERM, SIGHUP and Ctrl-C set the event `stop`. When it is set and the app has returned, the node sends what is queued, tells the
-    mesh that it leaves, and this returns.
-
-    :param node: a node that is not connected yet, such as `Node.open("sensor")`
-    :raises MeshfoldError: as entering the node does. An exception of the app is raised, too, after the node has stopped. The mesh
-        then reports that the node has failed
-    """
-    asyncio.run(run_node(node, app))
 
 
 async def run_node(

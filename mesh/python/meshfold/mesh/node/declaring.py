@@ -1,0 +1,77 @@
+"""`Declares`: lets a program say what its node does before the node is entered.
+
+A **declaration** is a function that starts something on the running parts of a node. It runs at once if the node is entered, and
+else when it is, in the order of the declarations. Until then the program holds a **stand-in** for what it returns.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from meshfold.core.errors import WiringError
+
+if TYPE_CHECKING:
+    from meshfold.mesh.node.session import Session
+
+__all__ = ("Declares",)
+
+T = TypeVar("T")
+
+
+class _StandIn:
+    """Has the attributes of what its declaration has returned."""
+
+    def __init__(self, what: str, start: Callable[[Session], object]) -> None:
+        self._what = what
+        self._start = start
+        self._started: object = None
+
+    def __getattr__(self, name: str) -> Any:
+        if self._started is not None:
+            return getattr(self._started, name)
+        if name.startswith("_"):
+            raise AttributeError(name)
+        raise WiringError(
+            f"{self._what} is declared, but its node is not connected",
+            fix="use it inside `async with node`",
+            item=self._what,
+        )
+
+    def start_declared(self, session: Session) -> None:
+        """Run the declaration."""
+        self._started = self._start(session)
+
+    def __repr__(self) -> str:
+        return f"<{self._what}, declared>" if self._started is None else repr(self._started)
+
+
+class Declares(ABC):
+    """A base of `Node`."""
+
+    def __init__(self) -> None:
+        #: None once the node has been entered
+        self._declarations: list[_StandIn] | None = []
+
+    @abstractmethod
+    def _running(self) -> Session:
+        """Return the running parts. Raises `WiringError` if the node is not connected."""
+
+    def _declare(self, what: str, start: Callable[[Session], T]) -> T:
+        """Return what `start` returns, or before the node is entered a stand-in for it.
+
+        :param what: its name in messages
+        :raises WiringError: if the node has ended
+        """
+        if self._declarations is None:
+            return start(self._running())
+        self._declarations.append(_StandIn(what, start))
+        return cast("T", self._declarations[-1])
+
+    def _start_declarations(self, session: Session) -> None:
+        """Run the declarations that have waited. Raises what they raise."""
+        waiting = self._declarations or []
+        self._declarations = None
+        for stand_in in waiting:
+            stand_in.start_declared(session)

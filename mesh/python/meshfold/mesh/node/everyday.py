@@ -1,0 +1,212 @@
+"""The methods of `Node` that most programs need. Each shares or reads its routes by itself, as their contracts say."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import threading
+from abc import abstractmethod
+from collections.abc import AsyncGenerator, Coroutine, Sequence
+from datetime import UTC, datetime
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, cast
+
+from meshfold.core import Event, Graph, Pipeline, Route, Stream, SystemClock
+from meshfold.core.durations import Duration, to_seconds
+from meshfold.core.errors import TransportTimeout, WiringError, WouldBlock
+from meshfold.core.model.arguments import check_choice
+from meshfold.core.model.envelope import Envelope
+from meshfold.core.model.registry import Action
+from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.live.base import LEVELS, Bridge, Level
+from meshfold.mesh.node.declaring import Declares
+from meshfold.mesh.node.pipes import Pipes, is_private
+
+if TYPE_CHECKING:
+    from meshfold.mesh.node.apps.runner import App
+    from meshfold.mesh.node.node import Node
+    from meshfold.mesh.node.session import Session
+
+__all__ = ("Everyday",)
+
+T = TypeVar("T")
+
+#: Seconds that the first events of a live route wait until its readers know of this node.
+ANNOUNCE_S: Final = 2.0
+
+
+class Everyday(Declares):
+    """A base of `Node`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        #: held while a bridge is looked up or made, because any thread may be the first to use a route
+        self._bridging = threading.Lock()
+
+    @abstractmethod
+    def _reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
+        """Run a coroutine in the node's event loop."""
+
+    @abstractmethod
+    def _connected(self) -> Session | None:
+        """Return the running parts, or None if the node is not connected."""
+
+    @abstractmethod
+    def _has_failed(self) -> bool:
+        """Return whether a part has failed after the start, and has ended the node."""
+
+    @property
+    def _node(self) -> Node:
+        return cast("Node", self)
+
+    def publish(
+        self,
+        r: Route[T],
+        value: T,
+        *,
+        until: Level | None = None,
+        timeout: Duration = "30s",
+        **envelope: Unpack[Envelope],
+    ) -> Reply[Event[T]]:
+        """Publish a value to the mesh, and return its event: `await node.publish(orders, order, key=order.id)`.
+
+        The first call shares the route. On a durable route it returns when the event is on this node's disk. From there it is sent
+        as soon as possible, also by the next run. On a live route it returns when the event is in memory. Events keep the order of
+        the calls, unless a call has to wait for room. Calls that wait together share one write.
+
+        :param until: wait for more on a durable route: `durable`, `stored` or `replicated`, as for `Bridge.reached`
+        :param timeout: how long to wait for that. After a timeout the event is still on its way, so do not publish it again
+        :param envelope: `key`, `time` and the other options of `Graph.publish`
+        :raises EncodeError: if the value does not fit the schema; nothing was published
+        :raises WiringError: if the node is not connected, or `until` is given for a live route; nothing was published
+        :raises MeshfoldError: as `share` and `Bridge.reached`
+        """
+        session = self._running()
+        timeout_s = to_seconds(timeout, "timeout")
+        with self._bridging:
+            bridge = session.shared(r) or self._node.share(r)
+        is_stored = session.store.shared(r.address) is not None
+        if until is not None:
+            check_choice("until", until, LEVELS)
+            if not is_stored:
+                raise WiringError(
+                    f"{r.text} is live, so its events are never {until}",
+                    fix='declare the route with keep="7d"',
+                    item="until",
+                )
+        graph = session.me.graph
+        try:
+            event = graph.try_publish(r, value, **envelope)
+        except WouldBlock:
+            event = None
+
+        async def finish() -> Event[T]:
+            published = event or await graph.apublish(r, value, **envelope)
+            if is_stored:
+                await bridge.reached(until or "queued", timeout_s)
+            elif bridge.state != "ready":
+                await _announced(bridge, min(timeout_s, ANNOUNCE_S))
+            return published
+
+        return self._reply(finish())
+
+    def stream(self, r: Route[T], *, capacity: int = 1024) -> Stream[T]:
+        """Return the events of a route from now on, for `async for`. Each visitor of a web page can have one.
+
+        It reads the route by itself, from the store if that is durable. It holds up nobody: if its queue is full, the oldest event
+        is dropped and counted. It detaches when nothing refers to it. On a `latest` route it begins with the present values.
+
+        :param capacity: how many events the queue holds
+        :raises GrantDenied: if this node may not read the route
+        :raises WiringError: if the capacity is below 1
+        """
+        since_ns = SystemClock.wall_ns()
+        has_history = r.contract in ("at_least_once", "effectively_once")
+        graph = self._tail_graph if has_history else self._node.graph
+        is_latest = r.contract == "latest"
+        stream = graph.stream(r, replay_latest=is_latest, capacity=capacity, overflow="drop_oldest")
+        if not r.is_durable:
+            stream.leave_out(partial(self._is_retained, r, since_ns))
+        try:
+            read = partial(self._tail, r, since_ns) if has_history else partial(self._read_once, r)
+            self._declare(f"the stream of {r.text}", read)
+        except BaseException:
+            stream.close()
+            raise
+        return stream
+
+    @cached_property
+    def _tail_graph(self) -> Graph:
+        """Has the streams of durable routes, and nothing else."""
+        return Graph()
+
+    def _tail(self, r: Route[Any], since_ns: int, session: Session) -> None:
+        session.trust.require(Action.META_READ, r)
+        since = datetime.fromtimestamp(since_ns / 1e9, UTC)
+        session.scope.call_soon_threadsafe(lambda: session.store.routes.tail(r, self._tail_graph, since))
+
+    def _read_once(self, r: Route[Any], session: Session) -> None:
+        with self._bridging:
+            if not is_private(r) and not session.bridges.is_read(r.address):
+                self._node.read(r)
+
+    def _is_retained(self, r: Route[Any], since_ns: int, event: Event[Any]) -> bool:
+        """Whether an event is an older value that the bridge has fetched when it began. No other is judged by a clock."""
+        session = self._connected() if event.time < since_ns else None
+        bridge = None if session is None else session.bridges.incoming.get(r.address)
+        return bridge is not None and event.seq < bridge.inlet.attach_seq(event.producer, event.incarnation)
+
+    def pipe(self, r: Route[T]) -> Pipeline[T]:
+        """Begin a pipeline as `Graph.pipe` does. Its end reads all its inputs from the mesh, and shares what goes `into` a route.
+
+        With `into`, durable inputs are read effectively once: after a restart it continues with its state, and stores no result
+        twice. With another end they are read from their first stored event. An input that this node reads already, or that
+        another of its pipelines writes, is used as it is. Install all pipelines of a route together, best before the node is entered.
+
+        Its end raises `GrantDenied` if this node may not read an input or publish an output, and `WiringError` if results would
+        be published twice.
+        """
+        return Pipeline(self._node.graph, r, ends=self._connect_pipeline)
+
+    def _connect_pipeline(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
+        self._declare("a pipeline", lambda session: self._pipes.connect(session, inputs, outputs))
+
+    @cached_property
+    def _pipes(self) -> Pipes:
+        return Pipes(self._node)
+
+    def run(self, app: App | None = None) -> None:
+        """Enter the node, and run it until SIGTERM, SIGHUP or Ctrl-C. Call it in the main thread, outside an event loop.
+
+        At the end the node sends what is queued, and tells the mesh that it leaves.
+
+        :param app: an `async def app(node, stop)`, as for `meshfold node run --app`. It is called when the node is connected.
+            The signal sets the event `stop`, and the node ends when the app has returned
+        :raises MeshfoldError: as entering the node does. An exception of the app is raised, too, after the node has stopped. The
+            mesh then reports that the node has failed
+        """
+        from meshfold.mesh.node.apps.runner import load_app, run_node
+
+        asyncio.run(run_node(self._node, app or load_app(None, [])))
+
+    @contextlib.asynccontextmanager
+    async def lifespan(self, app: object = None) -> AsyncGenerator[None]:
+        """Run the node while a web application runs: `FastAPI(lifespan=node.lifespan)`. Raises as entering the node does.
+
+        If the node fails later, the web server gets SIGTERM, so that it does not go on without the node.
+
+        :param app: the application, which is not used
+        """
+        try:
+            async with self._node:
+                yield
+        finally:
+            if self._has_failed() and callable(signal.getsignal(signal.SIGTERM)):
+                signal.raise_signal(signal.SIGTERM)
+
+
+async def _announced(bridge: Bridge, timeout_s: float) -> None:
+    """Wait until a new bridge sends. If it takes longer, its events wait in its queue, as in any outage."""
+    with contextlib.suppress(TransportTimeout):
+        await bridge.ready(timeout_s)

@@ -1,0 +1,95 @@
+"""`Pipes`: reads the inputs and shares the outputs of the pipelines of `Node.pipe`.
+
+A graph has one reader for each route, whatever number of pipelines use it. The readers begin in the next turn of the event loop. So
+all pipelines that are installed together get the first stored event, and their saved state.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from meshfold.core import Route
+from meshfold.core.errors import WiringError
+from meshfold.core.model.registry import Action
+from meshfold.mesh.live import Bridge
+
+if TYPE_CHECKING:
+    from meshfold.mesh.node.node import Node
+    from meshfold.mesh.node.session import Session
+
+__all__ = ("Pipes", "is_private")
+
+#: The name under which the position in a durable input is saved.
+READER: Final = "pipelines"
+
+
+class _Input(NamedTuple):
+    route: Route[Any]
+    #: whether it continues after a restart, because results are published
+    resumes: bool
+
+
+def is_private(route: Route[Any]) -> bool:
+    """Return whether a route stays in its process."""
+    return route.addr.layer in ("internal", "ephemeral")
+
+
+def _has_history(route: Route[Any]) -> bool:
+    return route.contract in ("at_least_once", "effectively_once")
+
+
+class Pipes:
+    """The ends of the pipelines of one node."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._lock = threading.RLock()
+        #: by address: the outputs, the inputs that are not read yet, and the readers that save no position
+        self._written: set[str] = set()
+        self._waiting: dict[str, _Input] = {}
+        self._unsaved: dict[str, Bridge] = {}
+
+    def connect(self, session: Session, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
+        """Share the outputs of a pipeline now, and read its inputs soon. Raises as `Pipeline.into` of `Node.pipe`."""
+        with self._lock:
+            shared = [route for route in outputs if not is_private(route)]
+            read = [route for route in inputs if not is_private(route) and route.address not in self._written]
+            for route in read:
+                session.trust.require(Action.META_READ, route)
+                if outputs:
+                    self._require_position(route)
+            for route in shared:
+                if session.shared(route) is None:
+                    self._node.share(route, contract="effectively_once" if _has_history(route) else None)
+            self._written.update(route.address for route in outputs)
+            for route in read:
+                known = self._waiting.get(route.address)
+                resumes = _has_history(route) and bool(outputs)
+                if known is None or resumes:
+                    self._waiting[route.address] = _Input(route, resumes)
+        session.scope.call_soon_threadsafe(lambda: self._read(session))
+
+    def _require_position(self, route: Route[Any]) -> None:
+        reader = self._unsaved.get(route.address)
+        if reader is not None and reader.state != "closed":
+            raise WiringError(
+                f"an earlier pipeline reads {route.text} from its beginning, so each run would publish all results again",
+                fix="install the pipelines that end with `into` first, or all of them before the node is entered",
+                item=route.text,
+            )
+
+    def _read(self, session: Session) -> None:
+        with self._lock:
+            waiting = self._waiting
+            self._waiting = {}
+            for route, resumes in () if session.scope.closing else waiting.values():
+                if route.address in self._written or session.bridges.is_read(route.address):
+                    continue
+                if resumes:
+                    self._node.read(route, contract="effectively_once", name=READER)
+                    continue
+                reader = self._node.read(route)
+                if _has_history(route):
+                    self._unsaved[route.address] = reader

@@ -1,0 +1,126 @@
+"""`EarlierOutboxes`: sends what earlier runs of a node have left in their outboxes.
+
+`Node.publish` shares a route when it is first used, which the next run may never do. So such routes are noted on the disk.
+
+Invariants
+- A route is noted before its first event is written.
+- An outbox has one writer at a time: this one, until the program shares the route.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from meshfold.core import Address, Route, Schema
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.model.route import Secrecy
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.protocol.store import Retention
+from meshfold.mesh.store.committer import Committer
+from meshfold.mesh.store.downstream import poll_until
+from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.options import ShareOptions
+from meshfold.mesh.store.sqlite import unavailable
+from meshfold.mesh.store.writer import RouteWriter
+
+__all__ = ("EarlierOutboxes",)
+
+_PREFIX: Final = "shared/"
+
+
+class _NotedRoute(msgspec.Struct):
+    address: str
+    description: bytes
+    secrecy: Secrecy
+    shreddable: bool
+    contract: str
+    retention: Retention
+    outbox_bytes: int
+
+
+class EarlierOutboxes:
+    """The noted routes of one node."""
+
+    def __init__(self, me: ThisNode, scope: Scope, log: DurableLog, committer: Committer) -> None:
+        self._me = me
+        self._scope = scope
+        self._log = log
+        self._committer = committer
+        #: by address: the routes that this run has shared, and the scopes of those that are sent from here
+        self._shared: set[str] = set()
+        self._sending: dict[str, Scope] = {}
+        self._is_loading = False
+        #: held while the mark is written, which several routes may want at once
+        self._marking = asyncio.Lock()
+
+    def start(self) -> None:
+        """Send the unsent events of all noted routes."""
+        self._is_loading = True
+        self._scope.retrying("earlier outboxes", self._load, problem="the outboxes of earlier runs wait")
+
+    async def _load(self) -> None:
+        for note in await self._committer.store.notes(_PREFIX):
+            noted = msgspec.msgpack.decode(note, type=_NotedRoute)
+            if noted.address not in self._shared:
+                scope = self._sending[noted.address] = self._scope.child(noted.address)
+                writer = self._writer(scope, noted)
+                scope.defer(writer.save)
+                scope.retrying("outbox", partial(_send, scope, writer))
+        self._is_loading = False
+
+    def _writer(self, scope: Scope, noted: _NotedRoute) -> RouteWriter:
+        schema = Schema.from_description(noted.description)
+        route = Route(Address.parse(noted.address), schema, noted.secrecy, noted.shreddable)
+        options = ShareOptions(noted.contract, noted.retention, noted.outbox_bytes, None)
+        return RouteWriter(self._me, scope, self._log, self._committer, route, options, route.address)
+
+    async def hand_over(self, route: Route[Any], options: ShareOptions) -> None:
+        """Leave an outbox to the bridge of its route. Note the route if the next run may not share it. Raises as `LocalStore`."""
+        self._shared.add(route.address)
+        if (scope := self._sending.pop(route.address, None)) is not None:
+            await scope.close()
+        if route.is_durable and options.token is None:
+            await self._note(route, options)
+
+    async def _note(self, route: Route[Any], options: ShareOptions) -> None:
+        store = self._committer.store
+        key = _PREFIX + route.address
+        noted = _NotedRoute(
+            route.address,
+            route.schema.description,
+            route.secrecy,
+            route.shreddable,
+            options.contract,
+            options.retention,
+            options.outbox_bytes,
+        )
+        note = msgspec.msgpack.encode(noted)
+        if await store.note(key) != note:
+            mark = self._me.store.restart_state.outboxes_path
+            try:
+                async with self._marking:
+                    if not mark.exists():
+                        await asyncio.to_thread(write_private, mark, b"")
+            except OSError as error:
+                raise unavailable(mark, error) from None
+            await store.write((), {key: note})
+
+    async def wait_until_sent(self) -> None:
+        """Return when the broker has all events that `start` has found, and the voters have confirmed that."""
+        await poll_until(
+            lambda: not self._is_loading and all(scope.closed for scope in self._sending.values())
+        )
+
+
+async def _send(scope: Scope, writer: RouteWriter) -> None:
+    outbox = writer.outbox
+    await outbox.open()
+    if outbox.sent < outbox.last:
+        writer.start()
+        await outbox.until(lambda: outbox.confirmed >= outbox.last)
+    scope.close_soon()

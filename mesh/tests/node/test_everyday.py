@@ -1,0 +1,181 @@
+"""`publish`, `stream` and `pipe` follow the contract of a route, and declarations work before a node is entered."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, assert_type
+
+import meshfold as mf
+import pytest
+from meshfold.core.errors import EncodeError, GrantDenied, WiringError
+from meshfold.security import Capability
+from meshfold.testing import SimulatedMesh
+from node_parts import parts_of
+from waiting import until
+
+
+@dataclass
+class Order:
+    cents: int
+
+
+ORDERS = mf.route("shop/sales/orders", Order, keep="7d")
+TOTALS = mf.route("office/sales/totals", int, keep=timedelta(days=30))
+LEVEL = mf.route("shop/tank/level", int)
+
+
+def add_up(node: mf.Node) -> None:
+    node.pipe(ORDERS).map(lambda order: order.cents).scan(mf.sum_()).into(TOTALS)
+
+
+def test_a_route_is_one_text_and_a_type() -> None:
+    assert_type(ORDERS, mf.Route[Order])
+    assert mf.route("shop", "sales", "orders", schema=mf.Schema.of(Order)) == ORDERS
+    assert (ORDERS.contract, LEVEL.contract, TOTALS.keep) == ("at_least_once", "at_most_once", "2592000s")
+    assert pickle.loads(pickle.dumps(ORDERS)).keep == "7d"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options"),
+    [
+        (("shop/orders", int), {}),
+        (("shop/sales/orders",), {}),
+        (("shop", "sales", "orders"), {}),
+        (("*/sales/orders", int), {}),
+        (("a/b/c", int), {"keep": "a week"}),
+        (("a/b/c", int), {"keep": "7d", "contract": "latest"}),
+        (("a/b/c", int), {"contract": "at_least_one"}),
+    ],
+)
+def test_a_wrong_route_is_refused(arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
+    with pytest.raises(WiringError):
+        mf.route(*arguments, **options)
+
+
+def test_streams_that_nothing_refers_to_are_detached() -> None:
+    with mf.Graph() as graph:
+        kept = graph.stream(LEVEL).blocking(0)
+        graph.stream(LEVEL, capacity=1, overflow="reject")
+        graph.pipe(LEVEL).map(abs).stream()
+        graph.publish_many(LEVEL, [1, 2])
+        assert len(graph.flow.edges()) == 1
+        assert [event.value for event in kept] == [1, 2]
+
+
+async def test_a_published_event_survives_a_crash_and_the_next_run_sends_it_unasked(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    shop, office = await simulated_mesh.start("shop", "office")
+    with pytest.raises(EncodeError):
+        await shop.publish(ORDERS, "no order")  # type: ignore[misc]  # the mistake is tested
+    with pytest.raises(WiringError, match="live"):
+        await shop.publish(LEVEL, 1, until="durable")
+    await shop.publish(ORDERS, Order(1), until="durable")
+    with simulated_mesh.cut(shop):
+        await asyncio.gather(*(shop.publish(ORDERS, Order(cents)) for cents in (2, 3)))
+        simulated_mesh.kill(shop)
+    shop = await simulated_mesh.restart("shop")
+    cents: list[int] = []
+    office.graph.observe(ORDERS, lambda event: cents.append(event.value.cents))
+    office.read(ORDERS)
+    await simulated_mesh.until(lambda: len(cents) == 3)
+    await shop.publish(ORDERS, Order(4))
+    await simulated_mesh.until(lambda: len(cents) == 4)
+    assert cents == [1, 2, 3, 4]
+    assert not (await simulated_mesh.status()).problems
+
+
+async def test_a_stream_starts_now_holds_up_nobody_and_detaches(simulated_mesh: SimulatedMesh) -> None:
+    shop, office = await simulated_mesh.start("shop", "office")
+    await shop.publish(ORDERS, Order(0), until="durable")
+    await shop.publish(LEVEL, 0)
+    await simulated_mesh.advance(1)
+    unread = office.stream(ORDERS, capacity=2)
+    orders = [node.stream(ORDERS) for node in (office, shop)]
+    levels = [node.stream(LEVEL) for node in (office, shop)]
+    await shop.publish(LEVEL, 1)
+    for cents in range(1, 9):
+        await shop.publish(ORDERS, Order(cents))
+    await simulated_mesh.advance(2)
+    await shop.publish(LEVEL, 2)
+    await simulated_mesh.advance(1)
+    assert [[event.value.cents for event in stream.blocking(0)] for stream in orders] == [[*range(1, 9)]] * 2
+    assert [[event.value for event in stream.blocking(0)] for stream in levels] == [[1, 2]] * 2
+    assert sum(unread.counters.dropped.values()) == 6
+    del unread, orders, levels
+    await simulated_mesh.advance(11)
+    assert not [edge for edge in office.graph.flow.edges() if edge.kind == "stream"]
+    assert [reader.state for reader in parts_of(office).bridges.stored.values()] == ["closed"]
+
+
+async def test_a_loop_that_leaves_the_stream_of_a_named_reader_loses_nothing(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    shop, office = await simulated_mesh.start("shop", "office")
+    await shop.publish(ORDERS, Order(1))
+    for expected in (1, 2):
+        stream = office.graph.stream(ORDERS)
+        office.read(ORDERS, name="loop")
+        assert (await asyncio.wait_for(anext(stream), 30)).value.cents == expected
+        del stream
+        await shop.publish(ORDERS, Order(expected + 1))
+        await simulated_mesh.advance(2)
+        office = await simulated_mesh.restart("office")
+
+
+async def test_a_pipeline_continues_with_its_state_after_a_crash(simulated_mesh: SimulatedMesh) -> None:
+    async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
+        add_up(node)
+
+    shop, _ = await simulated_mesh.start("shop", office_app)
+    totals = shop.pipe(TOTALS).stream()
+    for cents in (1, 2, 4):
+        await shop.publish(ORDERS, Order(cents), until="stored")
+        simulated_mesh.kill("office")
+        await simulated_mesh.restart("office")
+    await simulated_mesh.advance(5)
+    assert list(totals.blocking(0)) == [1, 3, 7]
+    with pytest.raises(WiringError, match="publish all results again"):
+        shop.pipe(TOTALS).into(LEVEL)
+
+
+@pytest.mark.mesh(rules="")
+async def test_a_refused_stream_or_pipeline_leaves_nothing_attached(simulated_mesh: SimulatedMesh) -> None:
+    office = await simulated_mesh.start("office")
+    for attempt in (lambda: office.stream(LEVEL), lambda: office.stream(ORDERS), lambda: add_up(office)):
+        with pytest.raises(GrantDenied, match="reads = "):
+            attempt()
+    assert office.graph.flow.edges() == []
+
+
+@pytest.mark.simulated
+async def test_declarations_start_when_the_node_is_entered(mesh: mf.LocalMesh) -> None:
+    mesh.grant("office", Capability(mf.Action.OWN, "state.internal.work.double.>"))
+    office = mesh.node("office")
+    doubled = mf.route("office/sales/doubled", int, keep="30d")
+    add_up(office)
+    shared = office.share(mf.route("office/desk/lamp", bool))
+    results = office.stream(doubled)
+
+    @office.singleton("double")
+    def double(graph: mf.Graph) -> None:
+        graph.pipe(TOTALS).map(lambda total: 2 * total).into(doubled)
+
+    with pytest.raises(WiringError, match="not connected"):
+        shared.ready()
+    with pytest.raises(WiringError, match="not connected"):
+        office.publish(TOTALS, 1)
+    async with mesh.node("hub"), mesh.node("shop") as shop, office.lifespan():
+        await shared.ready()
+        await double.ready()
+        await shop.publish(ORDERS, Order(21))
+        assert (await asyncio.wait_for(anext(results), 30)).value == 42
+        shop.read(doubled)
+        await until(lambda: shop.graph.latest(doubled))
+        state = await parts_of(shop).store.routes.log.state(doubled)
+        assert state is not None and state.retention.age_s == 30 * 86_400
+    with pytest.raises(WiringError, match="entered before"):
+        await office.__aenter__()
