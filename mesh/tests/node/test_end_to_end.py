@@ -180,7 +180,7 @@ async def test_an_unknown_node_is_named(mesh: LocalMesh) -> None:
 
 def test_a_node_that_is_not_entered_says_so(mesh: LocalMesh) -> None:
     with pytest.raises(WiringError, match="not connected"):
-        mesh.node("edge").share(TEMPERATURE)
+        mesh.node("edge").share(TEMPERATURE).ready()
 
 
 def test_a_state_directory_in_use_is_refused_in_one_line(mesh: LocalMesh) -> None:
