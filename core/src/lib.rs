@@ -18,6 +18,7 @@ pub mod json;
 pub mod mailbox;
 pub mod node;
 pub mod number;
+pub mod object;
 pub mod operator;
 pub mod payload;
 #[rustfmt::skip]

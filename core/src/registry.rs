@@ -3,7 +3,7 @@
 //! Generated from core/registry.toml by tools/registry.py: change that file instead.
 
 /// Names of all taints; a taint's bit is its position here.
-pub const TAINTS: [&str; 35] = [
+pub const TAINTS: [&str; 38] = [
     "TIME_PERFECT",
     "TIME_ESTIMATED",
     "TIME_REPAIRED",
@@ -39,6 +39,9 @@ pub const TAINTS: [&str; 35] = [
     "COHERENCE_DRIFT",
     "LINEAGE_COMPLETE",
     "LINEAGE_TRUNCATED",
+    "PRIVACY_PUBLIC",
+    "PRIVACY_REDACTED",
+    "PRIVACY_SENSITIVE",
 ];
 
 /// The bit of `TIME_PERFECT`.
@@ -111,9 +114,15 @@ pub const COHERENCE_DRIFT: u64 = 1 << 32;
 pub const LINEAGE_COMPLETE: u64 = 1 << 33;
 /// The bit of `LINEAGE_TRUNCATED`.
 pub const LINEAGE_TRUNCATED: u64 = 1 << 34;
+/// The bit of `PRIVACY_PUBLIC`.
+pub const PRIVACY_PUBLIC: u64 = 1 << 35;
+/// The bit of `PRIVACY_REDACTED`.
+pub const PRIVACY_REDACTED: u64 = 1 << 36;
+/// The bit of `PRIVACY_SENSITIVE`.
+pub const PRIVACY_SENSITIVE: u64 = 1 << 37;
 
 /// For each domain, its perfect value and all its values as bits, in the registry's order.
-pub const TAINT_DOMAINS: [(u64, u64); 8] = [
+pub const TAINT_DOMAINS: [(u64, u64); 9] = [
     (TIME_PERFECT, TIME_PERFECT | TIME_ESTIMATED | TIME_REPAIRED | TIME_PROCESSING | TIME_UNKNOWN),
     (ORDER_STRICT, ORDER_STRICT | ORDER_KEYED | ORDER_RESEQUENCED | ORDER_POSSIBLY_OUT_OF_ORDER),
     (DELIVERY_COMPLETE, DELIVERY_COMPLETE | DELIVERY_SAMPLED | DELIVERY_COALESCED | DELIVERY_DROPPED | DELIVERY_DUPLICATED),
@@ -122,6 +131,7 @@ pub const TAINT_DOMAINS: [(u64, u64); 8] = [
     (TRUST_VERIFIED, TRUST_VERIFIED | TRUST_UNVERIFIED | TRUST_PLAINTEXT | TRUST_MIXED_SOURCES | TRUST_TAMPER_SUSPECT),
     (COHERENCE_STABLE, COHERENCE_STABLE | COHERENCE_WRITE_PENDING | COHERENCE_ECHO_UNMATCHED | COHERENCE_STALE_REPORTED | COHERENCE_CONFLICT | COHERENCE_DRIFT),
     (LINEAGE_COMPLETE, LINEAGE_COMPLETE | LINEAGE_TRUNCATED),
+    (PRIVACY_PUBLIC, PRIVACY_PUBLIC | PRIVACY_REDACTED | PRIVACY_SENSITIVE),
 ];
 
 /// Why an accepted event is not delivered on an edge.

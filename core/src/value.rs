@@ -1,14 +1,13 @@
 //! Values that operators exchange. They are decoded only when an operator needs them.
 
-use std::any::Any;
 use std::cmp::Ordering;
-use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::event::Event;
 use crate::number::Number;
+use crate::object::Object;
 use crate::payload::Payload;
 use crate::translation::translated;
 
@@ -72,8 +71,7 @@ pub enum Value {
     List(Arc<[Value]>),
     /// An event with its envelope, and the codec and index of its route.
     Event(Arc<Event>, Codec, u32),
-    /// An object of the caller. A checkpoint cannot contain it.
-    #[serde(skip)]
+    /// An object of the caller.
     Object(Object),
     /// The payload is not available here, because it is stored elsewhere or only metadata was sent. An operator that
     /// needs the value fails.
@@ -86,17 +84,6 @@ impl From<Number> for Value {
             Number::Int(int) => Self::Int(int),
             Number::Float(float) => Self::Float(float),
         }
-    }
-}
-
-/// An object that only the caller understands. If it also has a plain value, such as a number from an array, operators
-/// use that.
-#[derive(Clone)]
-pub struct Object(pub Arc<dyn Any + Send + Sync>, pub Option<Box<Value>>);
-
-impl fmt::Debug for Object {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("object")
     }
 }
 
@@ -134,7 +121,7 @@ impl Value {
     /// Return the value that operators use.
     pub fn plain(&self) -> &Self {
         match self {
-            Self::Object(Object(_, Some(plain))) => plain,
+            Self::Object(object) => object.plain().unwrap_or(self),
             _ => self,
         }
     }
@@ -214,7 +201,7 @@ impl Value {
         #[allow(clippy::float_cmp, reason = "the same value, not a near one")]
         match (self.plain(), other.plain()) {
             (Self::Float(a), Self::Float(b)) => a == b || (a.is_nan() && b.is_nan()),
-            (Self::Object(a), Self::Object(b)) => Arc::ptr_eq(&a.0, &b.0),
+            (Self::Object(a), Self::Object(b)) => a.same(b),
             (Self::None, Self::None) => true,
             (Self::Encoded(a, ..) | Self::Json(a), Self::Encoded(b, ..) | Self::Json(b)) => a == b,
             (Self::List(a), Self::List(b)) => {

@@ -232,6 +232,12 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("wrong", {"count": 2, **FLOAT}, "in < 1; in < nan; ! NaN; in < 2; out > [1.0, 2.0]; count > 2"),
         ("extreme", {"count": 1}, f"in < {'[' * 128}{']' * 128}; ! nested too deeply; in < []; out > [[]]; count > 1"),
     ],
+    "gather": [
+        ("usual", {"timeout": 2}, "in < 1; + 1"),
+        ("empty", {}, "count < 0; out > []"),
+        ("wrong", {}, "count < -1; ! not an int from 0"),
+        ("extreme", {"timeout": 2}, "in < 1; count < 1; + 3; ! incomplete lists were given up: 2"),
+    ],
     "split": [
         ("usual", {}, "in < [1, 2, 3]; head > 1; tail > [2, 3]; count > 3"),
         ("empty", {}, "in < []; tail > []; count > 0"),

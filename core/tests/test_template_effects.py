@@ -226,6 +226,13 @@ def response(client: socket.socket) -> tuple[int, bytes]:
     return int(head.split()[1]), body
 
 
+def test_a_webhook_has_the_bytes_that_were_signed() -> None:
+    with hooked(raw=True) as hook:
+        hook.ask("POST /?id=1&id=2", "content-type: application/json\r\ncontent-length: 7\r\n", "[ 1.50]")
+        request = hook.next().value
+        assert (request["body"], request["raw"]) == ([1.5], {"body": "WyAxLjUwXQ==", "query": "id=1&id=2"})
+
+
 @pytest.mark.covers("R42")
 def test_a_request_goes_from_http_request_to_http_listen_and_its_answer_back() -> None:
     with hooked() as hook:

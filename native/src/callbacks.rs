@@ -14,7 +14,7 @@ use crate::codec::encode;
 use crate::graph::GraphBase;
 use crate::observers::call_observer;
 use crate::route::RouteBase;
-use crate::values::{give, take};
+use crate::values::{give, instant, take, take_key};
 
 /// What to call for an edge or a node.
 pub(crate) enum Callback {
@@ -246,8 +246,8 @@ impl Functions {
             return Ok(Outcome::Discard);
         };
         Ok(match stage.last().map(|function| function.way) {
-            Some(CallKind::Key) => Outcome::Key(take(&made, &graph.deferred_drops)),
-            Some(CallKind::Time) => Outcome::Time(made.extract()?),
+            Some(CallKind::Key) => Outcome::Key(take_key(&made, &graph.deferred_drops)?),
+            Some(CallKind::Time) => Outcome::Time(instant(&made)?),
             Some(CallKind::FlatMap) => {
                 let items = made
                     .try_iter()?

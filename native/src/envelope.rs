@@ -6,10 +6,11 @@ use meshfold_core::engine::{Input, Moment};
 use meshfold_core::trace::Outside;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
+use pyo3::types::{PyDict, PyInt, PyString};
 
 use crate::convert::{ids, taint_bits, texts};
 use crate::errors::error;
+use crate::values::instant;
 
 /// The keyword arguments of `publish`. `meshfold.core.model.envelope.Envelope` declares their types.
 pub(crate) type Given<'a, 'py> = Option<&'a Bound<'py, PyDict>>;
@@ -34,7 +35,14 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
         }
         let name: String = name.extract()?;
         match name.as_str() {
+            "time" if !value.is_exact_instance_of::<PyInt>() && value.hasattr("tzinfo")? => {
+                input.time = instant(&value)?;
+            }
             "time" => input.time = of(&name, &value)?,
+            "key" if !value.is_instance_of::<PyString>() => {
+                let module = py.import("meshfold.core.model.keys")?;
+                input.key = Some(text(&name, &module.call_method1("plain_key", (value,))?)?);
+            }
             "key" => input.key = Some(text(&name, &value)?),
             "parents" => {
                 input.parents = ids(py, &value)?;

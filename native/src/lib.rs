@@ -141,7 +141,7 @@ mod _native {
     #[pymodule_export]
     use crate::tasks::{this_thread, work_for};
     #[pymodule_export]
-    use crate::values::plain_scalar;
+    use crate::values::{plain_scalar, with_view};
     #[pymodule_export]
     use crate::versions::forget_routes;
     #[pymodule_export]

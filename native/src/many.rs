@@ -149,7 +149,10 @@ fn packed(list: &Bound<'_, PyList>) -> Option<Many> {
 pub(crate) fn whole_numbers(py: Python<'_>, given: &Bound<'_, PyAny>) -> PyResult<Vec<i64>> {
     match PyBuffer::<i64>::get(given) {
         Ok(buffer) if native_axis(&buffer) => buffer.to_vec(py),
-        _ => given.try_iter()?.map(|number| number?.extract()).collect(),
+        _ => given
+            .try_iter()?
+            .map(|number| crate::values::instant(&number?))
+            .collect(),
     }
 }
 

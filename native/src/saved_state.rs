@@ -2,14 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use meshfold_core::object::unsaved_during;
 use meshfold_core::payload::Payload;
 use meshfold_core::translation::{Target, Translation};
+use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
+use crate::actors::in_turn;
 use crate::errors::error;
 use crate::graph::GraphBase;
 use crate::route::RouteBase;
+use crate::values::prepare_saving;
 
 /// What has become of a saved route: the route, and the function that converts its payloads if they need that.
 type Successor<'py> = (Bound<'py, RouteBase>, Option<Bound<'py, PyAny>>);
@@ -22,10 +26,50 @@ pub(crate) fn save_operator<'py>(
     id: u32,
 ) -> PyResult<Vec<Bound<'py, PyBytes>>> {
     graph.begin(py)?;
-    let saved = graph.state().engine.save(id);
-    let wrong = |why: &str| error(py, "WiringError", why, "", ("item", "state"));
-    let states = saved.map_err(|why| wrong(&why.0))?;
+    let states = save(graph, py, id, "an operator")?;
     Ok(states.iter().map(|state| PyBytes::new(py, state)).collect())
+}
+
+/// Return the state of each stage of an operator. Python objects in it get their bytes first.
+pub(crate) fn save(
+    graph: &GraphBase,
+    py: Python<'_>,
+    id: u32,
+    name: &str,
+) -> PyResult<Vec<Vec<u8>>> {
+    let refused = |why: &str| {
+        let what = format!("the state of {name} cannot be saved: {why}");
+        let fix = "let the functions before it return numbers, texts, times, records, and lists or dicts of them";
+        error(py, "WiringError", &what, fix, ("item", "state"))
+    };
+    let attempt = || {
+        let (saved, unsaved) = unsaved_during(|| graph.state().engine.save(id));
+        for object in &unsaved {
+            prepare_saving(py, object).map_err(|why| {
+                if why.is_instance_of::<PyTypeError>(py) {
+                    refused(&why.value(py).to_string())
+                } else {
+                    why
+                }
+            })?;
+        }
+        let states = saved.map_err(|why| refused(&why.0))?;
+        PyResult::Ok(unsaved.is_empty().then_some(states))
+    };
+    if let Some(states) = attempt()? {
+        return Ok(states);
+    }
+    let complete = || loop {
+        if let Some(states) = attempt()? {
+            return Ok(states);
+        }
+    };
+    // Another thread could add objects as fast as they are prepared.
+    if in_turn(graph) {
+        complete()
+    } else {
+        graph.between_turns(py, complete)
+    }
 }
 
 /// Return the index by which saved values name a route.

@@ -4,7 +4,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use meshfold_core::value::{Object, Value};
+use meshfold_core::expr::Step;
+use meshfold_core::object::{Object, View};
+use meshfold_core::payload::Payload;
+use meshfold_core::value::Value;
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyString, PyTuple};
@@ -13,6 +16,8 @@ use crate::codec::decode;
 use crate::errors::error;
 use crate::graph::{GraphBase, locked};
 use crate::held::show;
+
+const SAVED_STATE: &str = "meshfold.core.operators.saved_state";
 
 /// The Python objects that the engine refers to. Releasing one may run Python code, so objects that the engine drops
 /// wait here until no lock is held.
@@ -148,9 +153,113 @@ fn take_other(value: &Bound<'_, PyAny>, deferred_drops: &DeferredDrops) -> Value
                 .collect(),
         );
     }
-    let plain = plain_scalar(value).map(|plain| Box::new(take(&plain, deferred_drops)));
+    let (value, view) = match value.cast_exact::<Viewed>() {
+        Ok(viewed) => (
+            viewed.get().value.bind(value.py()),
+            viewed.get().view.clone(),
+        ),
+        Err(_) => (value, View::new()),
+    };
+    let plain = plain_scalar(value).map(|plain| take(&plain, deferred_drops));
     let held = deferred_drops.keep(value.clone().unbind());
-    Value::Object(Object(Arc::new(held), plain))
+    Value::Object(Object::new(Box::new(held), plain, view))
+}
+
+/// The result of a function with the parts that later expressions read. It lives until the engine takes it.
+#[pyclass(frozen, module = "meshfold._native")]
+struct Viewed {
+    value: Py<PyAny>,
+    view: View,
+}
+
+/// Whether expressions can read a value without a view.
+fn needs_no_view(value: &Bound<'_, PyAny>) -> bool {
+    value.is_exact_instance_of::<PyFloat>()
+        || value.is_exact_instance_of::<PyInt>()
+        || value.is_exact_instance_of::<PyString>()
+        || value.is_exact_instance_of::<PyBool>()
+        || value.is_exact_instance_of::<PyBytes>()
+        || value.is_none()
+        || value
+            .cast_exact::<PyTuple>()
+            .is_ok_and(|tuple| tuple.iter().all(|item| needs_no_view(&item)))
+}
+
+/// Prepare the result of a function for the expressions behind it. `parts(value)` returns (path, part, is JSON) for
+/// each part that they read. A part is a scalar, or the bytes of a JSON document.
+#[pyfunction]
+pub(crate) fn with_view<'py>(
+    parts: &Bound<'py, PyAny>,
+    value: Bound<'py, PyAny>,
+) -> PyResult<Bound<'py, PyAny>> {
+    if needs_no_view(&value) {
+        return Ok(value);
+    }
+    let mut view = View::new();
+    for entry in parts.call1((&value,))?.try_iter()? {
+        let (path, part, is_json): (Bound<'_, PyTuple>, Bound<'_, PyAny>, bool) =
+            entry?.extract()?;
+        let steps = path.iter().map(|step| match step.cast::<PyString>() {
+            Ok(name) => Ok(Step::Name(name.to_cow()?.into_owned())),
+            Err(_) => step.extract().map(Step::Place),
+        });
+        let part = match take(&part, &DeferredDrops::default()) {
+            Value::Bytes(text) if is_json => Value::Json(text),
+            Value::Object(_) => continue,
+            scalar => scalar,
+        };
+        view.push((steps.collect::<PyResult<_>>()?, part));
+    }
+    let py = value.py();
+    let value = value.unbind();
+    Ok(Bound::new(py, Viewed { value, view })?.into_any())
+}
+
+/// Convert a partition key. A `UUID`, a date or a member of an enum becomes the value that JSON has for it.
+pub(crate) fn take_key(key: &Bound<'_, PyAny>, deferred_drops: &DeferredDrops) -> PyResult<Value> {
+    if needs_no_view(key) {
+        return Ok(take(key, deferred_drops));
+    }
+    let module = key.py().import("meshfold.core.model.keys")?;
+    Ok(take(
+        &module.call_method1("plain_key", (key,))?,
+        deferred_drops,
+    ))
+}
+
+/// Convert an instant, which is a `datetime` or an int, to ns.
+#[inline]
+pub(crate) fn instant(time: &Bound<'_, PyAny>) -> PyResult<i64> {
+    time.extract().or_else(|failure| {
+        if !time.hasattr("tzinfo")? {
+            return Err(failure);
+        }
+        let module = time.py().import("meshfold.core.durations")?;
+        module.call_method1("instant_ns", (time, "time"))?.extract()
+    })
+}
+
+/// Give an object the bytes that checkpoints contain. Raises `TypeError` if it could not be restored.
+pub(crate) fn prepare_saving(py: Python<'_>, object: &Object) -> PyResult<()> {
+    if object.saved().is_none() {
+        let own = object.handle::<Held>().and_then(|held| held.object(py));
+        let module = py.import(SAVED_STATE)?;
+        let bytes = module.call_method1("save_state", (own, py.None().bind(py).get_type()))?;
+        object.set_saved(Payload::copy(bytes.cast::<PyBytes>()?.as_bytes()));
+    }
+    Ok(())
+}
+
+fn give_object(py: Python<'_>, object: &Object) -> PyResult<Py<PyAny>> {
+    match (object.handle::<Held>(), object.saved()) {
+        (Some(held), _) => Ok(held.object(py).unwrap_or_else(|| py.None())),
+        (None, None) => Ok(py.None()),
+        (None, Some(saved)) => {
+            let arguments = (PyBytes::new(py, saved), py.None().bind(py).get_type());
+            let module = py.import(SAVED_STATE)?;
+            Ok(module.call_method1("load_state", arguments)?.unbind())
+        }
+    }
 }
 
 /// Convert a `NumPy` scalar to a Python number, bool or str. None if it is not one, or has no exact equivalent.
@@ -205,10 +314,6 @@ pub(crate) fn give(py: Python<'_>, value: &Value, graph: &GraphBase) -> PyResult
             PyTuple::new(py, items?)?.into_any().unbind()
         }
         Value::Event(event, ..) => Py::new(py, graph.event(py, event.clone())?)?.into_any(),
-        Value::Object(object) => {
-            let held = object.0.downcast_ref::<Held>();
-            held.and_then(|held| held.object(py))
-                .unwrap_or_else(|| py.None())
-        }
+        Value::Object(object) => give_object(py, object)?,
     })
 }

@@ -1,12 +1,10 @@
 //! Functions for write bindings and control loops: routes with an owner, ephemeral routes, consistent reads and
 //! checkpoints.
 
-use meshfold_core::operator::BuildError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict};
 
 use crate::envelope;
-use crate::errors::error;
 use crate::event::Event;
 use crate::graph::GraphBase;
 use crate::route::RouteBase;
@@ -140,41 +138,19 @@ pub(crate) fn checkpoint_rows<'py>(
     functions: &Bound<'py, PyAny>,
 ) -> PyResult<Vec<(String, Vec<Bound<'py, PyBytes>>)>> {
     graph.between_turns(py, || {
-        let state = graph.state();
-        let nodes = state.engine.describe().into_iter();
-        let saved = nodes.map(|node| (node.id, node.name.to_string(), state.engine.save(node.id)));
-        let rows = saved.collect();
-        drop(state);
-        with_functions(py, rows, functions)
+        let nodes = graph.state().engine.describe();
+        let mut out = Vec::with_capacity(nodes.len());
+        for node in nodes {
+            let (id, name) = (node.id, node.name.to_string());
+            let states = crate::saved_state::save(graph, py, id, &name)?;
+            let mut states: Vec<_> = states.iter().map(|state| PyBytes::new(py, state)).collect();
+            states.extend(
+                functions
+                    .call1((id,))?
+                    .extract::<Vec<Bound<'_, PyBytes>>>()?,
+            );
+            out.push((name, states));
+        }
+        Ok(out)
     })
-}
-
-type Saved = (u32, String, Result<Vec<Vec<u8>>, BuildError>);
-
-fn with_functions<'py>(
-    py: Python<'py>,
-    rows: Vec<Saved>,
-    functions: &Bound<'py, PyAny>,
-) -> PyResult<Vec<(String, Vec<Bound<'py, PyBytes>>)>> {
-    let mut out = Vec::with_capacity(rows.len());
-    for (id, name, states) in rows {
-        let states = states.map_err(|why| {
-            let what = format!("the state of {name} cannot be saved: {}", why.0);
-            error(
-                py,
-                "WiringError",
-                &what,
-                "give the map before it a schema",
-                ("item", &name),
-            )
-        })?;
-        let mut states: Vec<_> = states.iter().map(|state| PyBytes::new(py, state)).collect();
-        states.extend(
-            functions
-                .call1((id,))?
-                .extract::<Vec<Bound<'_, PyBytes>>>()?,
-        );
-        out.push((name, states));
-    }
-    Ok(out)
 }

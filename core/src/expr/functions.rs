@@ -39,6 +39,7 @@ pub(super) fn named(name: &str) -> Option<(RangeInclusive<usize>, Function)> {
         }),
         "to_int" => (1..=1, to_int),
         "to_float" => (1..=1, to_float),
+        "to_ns" => (1..=1, to_ns),
         "to_bool" => (1..=1, to_bool),
         "to_text" => (1..=1, to_text),
         "to_json" => (1..=1, to_json),
@@ -144,6 +145,16 @@ fn to_float(args: &[Value]) -> Result<Value, Fault> {
             .map_err(|_| "the text is not a number")?,
         other => number(other)?.float(),
     }))
+}
+
+/// Return an instant in ns since 1970. None stays None, so that an optional field can be compared.
+fn to_ns(args: &[Value]) -> Result<Value, Fault> {
+    if let Value::Int(_) | Value::None = args[0] {
+        return Ok(args[0].clone());
+    }
+    let instant: Result<jiff::Timestamp, _> = text(&args[0])?.parse();
+    let instant = instant.map_err(|_| "the text is not a date and time with a time zone")?;
+    super::ops::whole(instant.as_nanosecond())
 }
 
 fn to_bool(args: &[Value]) -> Result<Value, Fault> {

@@ -65,7 +65,7 @@ impl<'de> serde::Deserialize<'de> for Expr {
 }
 
 /// One step of a path into a JSON document.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Step {
     /// A key of an object.
     Name(String),
@@ -166,6 +166,7 @@ impl Expr {
             Self::Field(path) => match &item.value {
                 Value::Encoded(text, _, true) | Value::Json(text) => json::find(text, path),
                 Value::List(values) => pick(values, path),
+                Value::Object(object) => object.part(path).cloned().ok_or(MISSING),
                 _ => Err(NO_FIELDS),
             },
             Self::Key => Ok(item.key.clone().map_or(Value::None, Value::Str)),
@@ -268,6 +269,7 @@ pub(crate) fn plain(value: &Value) -> Value {
         {
             json::find(text, &[]).unwrap_or_else(|_| value.clone())
         }
+        Value::Object(object) => object.part(&[]).unwrap_or(value).clone(),
         plain => plain.clone(),
     }
 }
@@ -282,6 +284,7 @@ fn pick(values: &[Value], path: &[Step]) -> Result<Value, Fault> {
                 (false, Value::Encoded(text, _, true) | Value::Json(text)) => {
                     json::find(text, rest)
                 }
+                (false, Value::Object(object)) => object.part(rest).cloned().ok_or(MISSING),
                 (false, _) => Err(NO_FIELDS),
             }
         }

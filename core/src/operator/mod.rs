@@ -319,11 +319,8 @@ pub fn config<T: DeserializeOwned>(config: &Config) -> Result<T, BuildError> {
 
 /// Encode a state.
 pub fn save<T: serde::Serialize>(state: &T) -> Result<Vec<u8>, BuildError> {
-    postcard::to_stdvec(state).map_err(|_| {
-        BuildError(
-            "its state has objects that cannot be saved: give the map before it a schema".into(),
-        )
-    })
+    postcard::to_stdvec(state)
+        .map_err(|_| BuildError("its state has objects that cannot be saved".into()))
 }
 
 /// Decode a state.

@@ -340,11 +340,12 @@ struct Repair {
 }
 
 /// Taints that may be removed, each with the taint that replaces it.
-const LICENCES: [(&str, &str); 4] = [
+const LICENCES: [(&str, &str); 5] = [
     ("TIME_UNKNOWN", "TIME_REPAIRED"),
     ("TIME_ESTIMATED", "TIME_REPAIRED"),
     ("ORDER_POSSIBLY_OUT_OF_ORDER", "ORDER_RESEQUENCED"),
     ("DELIVERY_DUPLICATED", ""),
+    ("PRIVACY_SENSITIVE", "PRIVACY_REDACTED"),
 ];
 
 pub(super) fn repair(with: &Config) -> Result<Box<dyn Operator>, BuildError> {

@@ -3,6 +3,8 @@
 //!
 //! - `any`: each event alone, in the order of arrival.
 //! - `zip`: the oldest event of every port. Publishing on a port waits while `capacity` of its events wait here.
+//! - `by_cause`: as `zip`, for branches that make one event of each event of a common source. It takes events with the
+//!   same first cause. Older ones have lost their partner, and are dropped as `expired`.
 //! - `latest`: the newest event of every port, once for each event after all ports have one. An event that is replaced
 //!   before that is dropped as `sampled`.
 //! - `by_key`: one event of every port, all with the same key. If more than `capacity` events of a port wait, the oldest
@@ -28,6 +30,7 @@ use crate::value::Value;
 enum Wait {
     Any,
     Zip,
+    ByCause,
     Latest,
     ByKey,
 }
@@ -135,7 +138,7 @@ impl Tick {
     /// The window of a port if complete ticks wait, too. Events that later ones may replace must not fill it.
     pub(super) fn queue_window(&self, port: usize) -> Option<usize> {
         self.capacity.get(port).map(|capacity| match self.wait {
-            Wait::Any | Wait::Zip => *capacity,
+            Wait::Any | Wait::Zip | Wait::ByCause => *capacity,
             Wait::Latest => (*capacity).max(2),
             Wait::ByKey => capacity.saturating_mul(2),
         })
@@ -150,13 +153,20 @@ impl Tick {
     }
 
     fn pair(&mut self, port: usize, item: Item, out: &mut Out) {
-        let (wait, key) = (self.wait, item.key.clone());
+        let (wait, key, cause) = (self.wait, item.key.clone(), item.lineage.causality);
         out.hold(&item);
         self.waiting[port].push_back(item);
         let place = |queue: &VecDeque<Item>| {
-            let fits = |item: &Item| wait == Wait::Zip || item.key == key;
+            let fits = |item: &Item| match wait {
+                Wait::ByKey => item.key == key,
+                Wait::ByCause => item.lineage.causality == cause,
+                _ => true,
+            };
             queue.iter().position(fits)
         };
+        if wait != Wait::ByKey && self.waiting.iter().any(VecDeque::is_empty) {
+            return;
+        }
         let places: Option<Vec<usize>> = self.waiting.iter().map(place).collect();
         let Some(places) = places else {
             if wait == Wait::ByKey
@@ -175,6 +185,35 @@ impl Tick {
             out.release(event);
         }
         out.emit(together(port, &events.iter().collect::<Vec<_>>()));
+    }
+
+    /// Drop the events whose partners cannot come any more, now that another one arrives. Each branch keeps the order.
+    fn drop_unpaired(&mut self, port: usize, new: &Item, out: &mut Out) {
+        let others = || {
+            let queues = self.waiting.iter().enumerate();
+            queues.filter(|(at, _)| *at != port).map(|(_, queue)| queue)
+        };
+        if others().any(VecDeque::is_empty) {
+            return;
+        }
+        let is_partner = |item: &Item| item.lineage.causality == new.lineage.causality;
+        if others().all(|queue| queue.iter().any(is_partner)) {
+            for queue in &mut self.waiting {
+                let older = queue.iter().position(is_partner).unwrap_or(queue.len());
+                for unpaired in queue.drain(..older) {
+                    out.drop_held(DropReason::Expired, &unpaired);
+                }
+            }
+            return;
+        }
+        // No port is empty, and nothing fits. A full port would keep the source from ever sending what does.
+        for (at, queue) in self.waiting.iter_mut().enumerate() {
+            if queue.len() + usize::from(at == port) >= self.capacity[at]
+                && let Some(oldest) = queue.pop_front()
+            {
+                out.drop_held(DropReason::Expired, &oldest);
+            }
+        }
     }
 
     fn latest(&mut self, port: usize, item: Item, out: &mut Out) {
@@ -212,7 +251,7 @@ impl Operator for Tick {
 
     fn window(&self, port: usize) -> Option<usize> {
         self.queue_window(port)
-            .filter(|_| self.queued || self.wait == Wait::Zip)
+            .filter(|_| self.queued || matches!(self.wait, Wait::Zip | Wait::ByCause))
     }
 
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
@@ -223,6 +262,10 @@ impl Operator for Tick {
             }
             Wait::Latest => self.latest(port, item, out),
             Wait::Zip => self.pair(port, item, out),
+            Wait::ByCause => {
+                self.drop_unpaired(port, &item, out);
+                self.pair(port, item, out);
+            }
             Wait::ByKey => match self.set_key(port, &mut item) {
                 Ok(()) => self.pair(port, item, out),
                 Err(why) => out.fail(why),

@@ -1,16 +1,20 @@
-//! `collect`: gathers events in a list. All of them are its parents.
+//! `collect`: gathers events in a list, separately for each key. All of them are its parents.
 
-use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
+use serde::Deserialize;
+
+use super::groups::Groups;
 use super::tick::json;
 use super::{Behavior, Outcome, Tick, keeps};
-use crate::expr::document::BYTES_MAX;
-use crate::operator::Item;
+use crate::registry::DET_PROCESSING_CLOCK;
 use crate::value::Value;
 
 const FLUSH: usize = 1;
 const OUT: usize = 0;
 const COUNT: usize = 1;
+
+type Key = Option<Arc<str>>;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -22,73 +26,61 @@ pub(super) struct Collect {
     #[serde(default)]
     stack: bool,
     #[serde(skip)]
-    list: Option<List>,
+    lists: Groups<Key>,
 }
 
-#[derive(Serialize, Deserialize)]
-struct List {
-    data: Vec<u8>,
-    count: usize,
-    since: i64,
-    causes: Item,
+impl Collect {
+    /// Emit the list of a key, if it has one. `caused`: the event of this tick is one of its parents.
+    fn emit(&mut self, key: &Key, caused: bool, taints: u64, tick: &mut Tick) -> Outcome {
+        let Some(list) = self.lists.remove(key) else {
+            return Ok(());
+        };
+        let whole = if self.stack {
+            Value::encoded(list.parts.concat().into())
+        } else {
+            list.json(list.parts.len())
+        };
+        let mut origin = tick.origin(&list.causes, caused);
+        origin.mark(taints);
+        tick.emit_from(&origin, OUT, &whole)?;
+        tick.emit_from(&origin, COUNT, &Value::count(list.parts.len()))
+    }
+
+    fn emit_all(&mut self, caused: bool, tick: &mut Tick) -> Outcome {
+        while let Some(key) = self.lists.oldest() {
+            self.emit(&key, caused, 0, tick)?;
+        }
+        Ok(())
+    }
 }
 
 impl Behavior for Collect {
     fn run(&mut self, tick: &mut Tick) -> Outcome {
+        let key = tick.item.key.clone();
         if tick.port == FLUSH {
-            return self.drain(tick);
-        }
-        let data = match tick.value() {
-            Value::Encoded(array, ..) if self.stack => array.to_vec(),
-            // The value is checked as a list of one, so that it cannot make the whole list fail later.
-            value => json(&Value::List([value].into()))?,
-        };
-        let causes = tick.causes();
-        if self
-            .list
-            .as_ref()
-            .is_some_and(|list| list.data.len() + data.len() > BYTES_MAX)
-        {
-            self.drain(tick)?;
-        }
-        let list = if let Some(list) = &mut self.list {
-            if self.stack {
-                list.data.extend_from_slice(&data);
-            } else {
-                list.data.pop();
-                list.data.push(b',');
-                list.data.extend_from_slice(&data[1..]);
+            if key.is_none() {
+                return self.emit_all(true, tick);
             }
-            list.causes.also(&causes);
-            list
-        } else {
-            self.list.insert(List {
-                data,
-                count: 0,
-                since: tick.now,
-                causes,
-            })
-        };
-        list.count += 1;
-        if list.count >= self.count {
-            self.drain(tick)
-        } else {
-            Ok(())
+            self.emit(&None, true, 0, tick)?;
+            return self.emit(&key, true, 0, tick);
         }
+        let part = match tick.value() {
+            Value::Encoded(array, ..) if self.stack => array.to_vec(),
+            value => as_item(value)?,
+        };
+        while !self.lists.has_room(&key, part.len())
+            && let Some(oldest) = self.lists.oldest()
+        {
+            self.emit(&oldest, false, 0, tick)?;
+        }
+        if self.lists.add(&key, Some(part), tick).parts.len() >= self.count {
+            self.emit(&key, true, 0, tick)?;
+        }
+        Ok(())
     }
 
     fn drain(&mut self, tick: &mut Tick) -> Outcome {
-        let Some(list) = self.list.take() else {
-            return Ok(());
-        };
-        tick.also(&list.causes);
-        let value = if self.stack {
-            Value::encoded
-        } else {
-            Value::Json
-        };
-        tick.emit(OUT, &value(list.data.into()))?;
-        tick.emit(COUNT, &Value::count(list.count))
+        self.emit_all(false, tick)
     }
 
     fn timed(&self) -> bool {
@@ -96,28 +88,35 @@ impl Behavior for Collect {
     }
 
     fn deadline(&self) -> Option<i64> {
-        Some(self.list.as_ref()?.since.saturating_add(self.wait?))
+        Some(self.lists.since()?.saturating_add(self.wait?))
     }
 
     fn on_time(&mut self, tick: &mut Tick) -> Outcome {
-        self.drain(tick)?;
-        tick.item.mark(crate::registry::DET_PROCESSING_CLOCK);
+        while self.deadline().is_some_and(|due| due <= tick.now)
+            && let Some(key) = self.lists.oldest()
+        {
+            self.emit(&key, false, DET_PROCESSING_CLOCK, tick)?;
+        }
         Ok(())
     }
 
     fn set_back(&mut self, by: i64) {
-        if let Some(list) = &mut self.list {
-            list.since = list.since.saturating_sub(by);
-        }
+        self.lists.set_back(by);
     }
 
     fn kept(&self) -> usize {
-        self.list.as_ref().map_or(0, |list| list.count)
+        self.lists.parts()
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         vec![("collected", self.kept() as u64)]
     }
 
-    keeps!(list);
+    keeps!(lists);
+}
+
+/// Return a value as JSON. It is checked as a list of one, so that it cannot make the whole list fail later.
+pub(super) fn as_item(value: Value) -> Result<Vec<u8>, String> {
+    let list = json(&Value::List([value].into()))?;
+    Ok(list[1..list.len() - 1].to_vec())
 }

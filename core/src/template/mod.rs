@@ -10,6 +10,8 @@ mod failed;
 mod formulas;
 mod frames;
 mod gate;
+mod gather;
+mod groups;
 mod input;
 mod lists;
 mod machine;
@@ -119,6 +121,7 @@ fn behavior(name: &str, with: &Config) -> Result<Box<dyn Behavior>, BuildError> 
         "formulas" => of::<formulas::Formulas>(with),
         "from_stream" => of::<Reading<streams::FromStream>>(with),
         "gate" => of::<gate::Gate>(with),
+        "gather" => of::<gather::Gather>(with),
         "interval" => of::<timers::Interval>(with),
         "machine" => of::<machine::Machine>(with),
         "match" => of::<pattern::Match>(with),

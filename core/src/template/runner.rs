@@ -15,13 +15,12 @@ use serde_json::Value as Config;
 
 use super::failed::{DRAIN, Failed, START, TIMER, Waiting, rewired};
 use super::input::Input;
-use super::tick::{Output, Results};
+use super::tick::{Emitted, Output, Results};
 use super::{Behavior, Outcome, Tick};
 use crate::event::EventId;
 use crate::operator::inbox::Verdict;
 use crate::operator::tick::inputs_of;
 use crate::operator::{BuildError, Fate, Item, NUMBERED, Operator, Out, config, load, save};
-use crate::payload::Payload;
 use crate::value::Value;
 
 #[derive(Deserialize)]
@@ -40,6 +39,9 @@ struct Settings {
     /// Whether joined ticks share events, so that only the last event of each is new.
     #[serde(default)]
     latest: bool,
+    /// Whether ticks that succeed are announced, too. Their reason is None.
+    #[serde(default)]
+    announce: bool,
 }
 
 /// The results of one tick that were not sent yet. There is at least one.
@@ -95,7 +97,10 @@ pub(crate) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     }))
 }
 
-fn send(item: Item, (port, payload): (usize, Payload), out: &mut Out) {
+fn send(item: Item, (port, payload, origin): Emitted, out: &mut Out) {
+    let ingest = item.ingest;
+    let mut item = origin.unwrap_or(item);
+    item.ingest = ingest;
     out.side(port, item.made().with(Value::encoded(payload)));
 }
 
@@ -190,16 +195,17 @@ impl Runner {
         };
         let kept = self.settings.queue.map(|_| item.clone().made());
         let outcome = self.run(port, item, events, out);
-        let Err(why) = outcome else {
+        if outcome.is_ok() && !self.settings.announce {
             return true;
-        };
+        }
+        let why = outcome.as_ref().err();
         let failures = failures.saturating_add(1);
         let figures = [
             failures as usize,
             self.dead.len(),
             inputs_of(&given).0.unwrap_or(0),
         ];
-        let said = std::iter::once(Value::text(&why))
+        let said = std::iter::once(why.map_or(Value::None, |why| Value::text(why)))
             .chain(figures.map(Value::count))
             .chain(rewired(events, self.wires.get(port..).unwrap_or_default()));
         out.emit(
@@ -207,6 +213,9 @@ impl Runner {
                 .unwrap_or_default()
                 .with(Value::List(said.collect())),
         );
+        if outcome.is_ok() {
+            return true;
+        }
         let Some(item) = kept.map(|item| item.with(given)) else {
             if port == TIMER {
                 self.behavior.skip_time();

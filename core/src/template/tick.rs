@@ -10,8 +10,9 @@ use crate::operator::Item;
 use crate::payload::Payload;
 use crate::value::{Codec, Value};
 
-/// Encoded values, each with the number of its output.
-pub(super) type Results = VecDeque<(usize, Payload)>;
+/// An encoded value with the number of its output, and its origin if that is not the tick.
+pub(super) type Emitted = (usize, Payload, Option<Item>);
+pub(super) type Results = VecDeque<Emitted>;
 
 /// An output, with the encoding of its route.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -75,8 +76,31 @@ impl Tick<'_> {
         if payload.len() > document::BYTES_MAX {
             return Err(document::TOO_LARGE.into());
         }
-        self.results.push_back((port, payload));
+        self.results.push_back((port, payload, None));
         Ok(())
+    }
+
+    /// Emit a value that gets its parents, key and taints from another item than that of the tick.
+    pub(super) fn emit_from(&mut self, origin: &Item, port: usize, value: &Value) -> Outcome {
+        self.emit(port, value)?;
+        if let Some(result) = self.results.back_mut() {
+            result.2 = Some(origin.clone());
+        }
+        Ok(())
+    }
+
+    /// Return the origin of a result of earlier events. It has their key. `caused`: this tick's event is a parent, too.
+    pub(super) fn origin(&mut self, earlier: &Item, caused: bool) -> Item {
+        let start = if caused {
+            self.causes()
+        } else {
+            Item::default()
+        };
+        let own = std::mem::replace(&mut self.item, start);
+        self.also(earlier);
+        let mut origin = std::mem::replace(&mut self.item, own);
+        origin.key.clone_from(&earlier.key);
+        origin
     }
 
     /// Emit an object.

@@ -1,4 +1,4 @@
-"""Durations as users write them: a `timedelta`, or a text such as `"5s"`. Most calls also take a number of seconds.
+"""Durations and instants as users write them: a `timedelta`, or a text such as `"5s"`. Most calls also take a number of seconds.
 
 Durations of event time take no bare number. Events are dated in ns, so `width=5` could mean either unit.
 """
@@ -7,20 +7,32 @@ from __future__ import annotations
 
 import math
 import re
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from numbers import Real
+from numbers import Integral, Real
 from typing import Final, TypeAlias
 
 from meshfold.core.errors import WiringError
 
-__all__ = ("Duration", "EventDuration", "event_ns", "positive_ns", "text_ns", "to_seconds")
+__all__ = (
+    "Duration",
+    "EventDuration",
+    "Instant",
+    "event_ns",
+    "instant_ns",
+    "positive_ns",
+    "text_ns",
+    "to_seconds",
+)
 
 #: A `timedelta`, or a number and one of the units ns, us, ms, s, m, h and d, such as `"1.5s"`.
 EventDuration: TypeAlias = timedelta | str
 #: The same, or a number of seconds.
 Duration: TypeAlias = timedelta | str | float
+#: A `datetime` with a time zone, or int ns since 1970 UTC.
+Instant: TypeAlias = datetime | int
 
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNIT_NS: Final = {
     "ns": 1,
     "us": 10**3,
@@ -85,3 +97,15 @@ def event_ns(duration: EventDuration, name: str) -> int:
     if ns is None or not 0 <= ns < 1 << 63:
         raise _refusal(duration, name, f'use a text with a unit, such as {name}="5s", or a timedelta')
     return ns
+
+
+def instant_ns(instant: Instant, name: str) -> int:
+    """Return an instant in ns since 1970 UTC, exactly.
+
+    :raises WiringError: if it is neither an int nor a `datetime` with a time zone
+    """
+    if isinstance(instant, datetime) and instant.utcoffset() is not None:
+        return (instant - _EPOCH) // timedelta(microseconds=1) * 1000
+    if isinstance(instant, bool) or not isinstance(instant, Integral):
+        raise _refusal(instant, name, "use a datetime with a time zone, such as datetime.now(UTC), or int ns")
+    return int(instant)

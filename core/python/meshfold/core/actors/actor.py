@@ -60,11 +60,15 @@ class Wiring:
     :param routes: the route of each port
     :param connected: the ports that are connected, are exposed, or have initial events
     :param shared: objects that the actors of a network share in this process
+    :param by_cause: `zip` takes events with the same first cause, because its inputs are branches of one source
+    :param reports_ticks: whether the network reports each tick
     """
 
     routes: Mapping[str, Route[Any]]
     connected: frozenset[str]
     shared: dict[str, Any]
+    by_cause: bool = False
+    reports_ticks: bool = False
 
 
 class Actor:
@@ -199,6 +203,10 @@ class NativeActor(Actor, ABC):
 
     #: Whether its results start turns of their own.
     cuts_cycles: bool = False
+
+    def always_emits(self) -> Sequence[str]:
+        """Return the outputs that get exactly one event in each tick that does not fail."""
+        return ()
 
     @abstractmethod
     def native(self) -> Native:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Container, Iterable
 
 from meshfold.core.errors import WiringError
+from meshfold.core.model.arguments import suggestion
 
 __all__ = ("actor_of", "check_name", "check_type", "unknown")
 
@@ -45,8 +45,7 @@ def unknown(what: str, name: object, known: Iterable[str]) -> WiringError:
     :param what: what should have the name, such as `actor`
     """
     names = sorted(known)
-    near = difflib.get_close_matches(str(name), names, n=1)
-    fix = f"did you mean {near[0]}?" if near else f"use one of {', '.join(names[:10])}"
+    fix = suggestion(name, names)
     return WiringError(
         f"there is no {what} {name!r:.100}", fix=fix if names else "declare it first", item=str(name)
     )

@@ -70,6 +70,7 @@ class LoadOptions(TypedDict, total=False):
     store: Keyspace | None
     effects: Effects | None
     placement: Placement | None
+    report_ticks: bool
 
 
 class Network(Closing):
@@ -95,6 +96,7 @@ class Network(Closing):
         runs when its inputs are on disk, and its results are sent when they are on disk together with its state
     :param effects: the files and hosts that templates may use. None: none
     :param placement: decides which actors run here. None: all
+    :param report_ticks: `events` also has each tick, with the ids of its events. This makes ticks slower
     :raises WiringError: if the name is empty, too long or contains `/`, or an argument has another type
     """
 
@@ -106,6 +108,7 @@ class Network(Closing):
         store: Keyspace | None = None,
         effects: Effects | None = None,
         placement: Placement | None = None,
+        report_ticks: bool = False,
     ) -> None:
         _check_arguments(graph, name, store, effects)
         if "/" in name:
@@ -117,7 +120,7 @@ class Network(Closing):
         self.import_report: list[str] = []
         self._graph = graph
         self._effects = effects
-        self._runtime = Runtime(graph, name, store, placement)
+        self._runtime = Runtime(graph, name, store, placement, report_ticks=report_ticks)
         self._committed = Design(name, effects)
         #: the design of an edit that is not complete, by the thread that makes it
         self._drafts: dict[int, Design] = {}
@@ -217,7 +220,12 @@ class Network(Closing):
         graph = options.get("graph") or Graph()
         effects = options.get("effects")
         net = cls(
-            graph, spec.name, store=options.get("store"), effects=effects, placement=options.get("placement")
+            graph,
+            spec.name,
+            store=options.get("store"),
+            effects=effects,
+            placement=options.get("placement"),
+            report_ticks=options.get("report_ticks", False),
         )
         # `add` copies a subgraph, so its own graph is not used.
         loader = Loader(
@@ -585,6 +593,8 @@ class Network(Closing):
 
     def events(self, timeout: Duration | None = None) -> Iterator[NetworkEvent]:
         """Iterate over what the network reports: that it started or stopped, each failure, and what followed from it.
+
+        With `report_ticks`, it also reports each tick.
 
         The last 1,024 reports wait for the reader; `missed` counts the others. Each report is returned once.
 

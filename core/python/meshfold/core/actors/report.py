@@ -32,7 +32,8 @@ _STOPPED: Final = "stopped by a failure"
 class NetworkEvent(msgspec.Struct, frozen=True, kw_only=True):
     """Something that happened in a network. Read them with `Network.events`.
 
-    :param kind: `started` or `stopped` for the network. `failed` for a tick, and then what its policy did: `retried`,
+    :param kind: `started` or `stopped` for the network. `tick` for each attempt to run one, if the network has `report_ticks`.
+        `failed` for a tick, and then what its policy did: `retried`,
         `restarted`, `dead_letter` or `stopped`. `abandoned`: a thread did not end its tick in time. `full`: somebody waits
         for credit. `dropped`: an edit has removed events that waited
     :param actor: the actor. Empty if it is about the whole network
@@ -44,7 +45,16 @@ class NetworkEvent(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     kind: Literal[
-        "started", "failed", "retried", "restarted", "dead_letter", "abandoned", "full", "dropped", "stopped"
+        "started",
+        "tick",
+        "failed",
+        "retried",
+        "restarted",
+        "dead_letter",
+        "abandoned",
+        "full",
+        "dropped",
+        "stopped",
     ]
     actor: str = ""
     port: str = ""
@@ -81,7 +91,9 @@ def clear_stop(problems: Problems) -> None:
 class Reports:
     """The debug route of a network, and the queue behind `Network.events`. Reporting never waits and never raises."""
 
-    def __init__(self, graph: Kernel, network: str) -> None:
+    def __init__(self, graph: Kernel, network: str, *, ticks: bool = False) -> None:
+        #: whether each tick is reported
+        self.ticks = ticks
         self._graph = graph
         self._route = route(network, "network", "events", schema=REPORT, plane="debug", variant="debug")
         self._queue = graph.stream(

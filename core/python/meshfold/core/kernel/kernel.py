@@ -13,7 +13,7 @@ import hashlib
 import os
 import time
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterable, Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, TypeVar, Unpack
 
@@ -34,6 +34,7 @@ from meshfold._native import (
 from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Wake
+from meshfold.core.concurrency.sources import Observable, values_of
 from meshfold.core.errors import WouldBlock
 from meshfold.core.kernel.alarm import advance_if_alive, start_alarm
 from meshfold.core.kernel.columns import COLUMN_EVENTS_MAX, check_columnar
@@ -150,7 +151,7 @@ class Kernel(GraphBase, Closing):
     def feed(self, r: Route[T], values: Iterable[T]) -> int:
         """Publish the values of an iterable one at a time, as it produces them. Return their number.
 
-        If all values are available already, use `publish_many`.
+        If all values are available already, use `publish_many`. For an async iterator or an observable, use `afeed`.
 
         >>> graph.feed(celsius, (20.0 + number for number in range(4)))
         4
@@ -163,6 +164,29 @@ class Kernel(GraphBase, Closing):
         for value in values:
             self.publish(r, value)
             count += 1
+        return count
+
+    async def afeed(self, r: Route[T], source: AsyncIterable[T] | Observable[T]) -> int:
+        """Publish the values of an async iterator or a ReactiveX observable until it ends, and return their number.
+
+        It waits for credit, as `apublish` does. An observable cannot wait, so up to 65,536 of its values are queued. It is
+        disposed when the call ends or is cancelled.
+
+        >>> import asyncio
+        >>> async def readings():
+        ...     yield 21.5
+        >>> asyncio.run(graph.afeed(celsius, readings()))
+        1
+
+
+        :raises QueueFull: if an observable is further ahead; the values before that were published
+        :raises Exception: the error of the source, or that of `publish`; the values before it were published
+        """
+        count = 0
+        async with values_of(source, r.text) as values:
+            async for value in values:
+                await self.apublish(r, value)
+                count += 1
         return count
 
     def latest_by_key(self, r: Route[T]) -> dict[str | None, Event[T]]:

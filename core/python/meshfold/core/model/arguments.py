@@ -1,10 +1,19 @@
 """Checks of arguments that many calls share."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from meshfold.core.errors import TooLarge, WiringError
 
-__all__ = ("check_capacity", "check_choice", "check_size")
+__all__ = ("check_capacity", "check_choice", "check_size", "suggestion")
+
+
+def suggestion(name: object, known: Iterable[str]) -> str:
+    """Return what to tell somebody who gave an unknown name: the nearest known one, or else some of them."""
+    import difflib
+
+    names = list(dict.fromkeys(known))
+    near = difflib.get_close_matches(str(name), names, n=1)
+    return f"did you mean {near[0]}?" if near else f"use one of {', '.join(names[:10])}"
 
 
 def check_choice(name: str, value: object, choices: Collection[str]) -> None:

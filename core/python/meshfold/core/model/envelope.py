@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, TypedDict
 
+from meshfold.core.durations import Instant
+
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from meshfold.core.model.event import Event
 
 __all__ = ("Envelope",)
@@ -14,10 +18,10 @@ __all__ = ("Envelope",)
 class Envelope(TypedDict, total=False):
     """Keyword arguments of `publish` and similar methods. All are optional."""
 
-    #: device time in ns since 1970 UTC; the default is the wall clock's time
-    time: int | None
+    #: device time: a `datetime` with a time zone, or ns since 1970 UTC; the default is the wall clock's time
+    time: Instant | None
     #: partition key; operators keep separate state for each key
-    key: str | None
+    key: str | UUID | None
     #: events that caused this one, or their ids; the event continues their trace and inherits their taints
     parents: Iterable[Event[Any] | str] | None
     #: an application id that is shared by related events

@@ -23,7 +23,8 @@ _CHARACTERS_MAX: Final = 16_384
 #: The least and the greatest number of arguments of each function.
 FUNCTIONS: Final[dict[str, tuple[int, float]]] = {
     **dict.fromkeys(("abs", "sqrt", "floor", "ceil", "trunc", "exists", "length", "lower", "upper"), (1, 1)),
-    **dict.fromkeys(("to_int", "to_float", "to_bool", "to_text", "to_json", "from_json", "type_of"), (1, 1)),
+    **dict.fromkeys(("to_int", "to_float", "to_bool", "to_text", "to_ns"), (1, 1)),
+    **dict.fromkeys(("to_json", "from_json", "type_of"), (1, 1)),
     **dict.fromkeys(("sum", "product", "mean", "median", "std", "concat", "first", "last", "tail"), (1, 1)),
     **dict.fromkeys(("contains", "starts_with", "ends_with", "fmod", "merge"), (2, 2)),
     "min": (1, 2),

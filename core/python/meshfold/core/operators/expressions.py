@@ -1,17 +1,23 @@
 """Expressions and aggregates that the engine evaluates without Python's interpreter lock.
 
-`field("temp") > 30` describes a comparison; Python computes nothing. Expressions follow Python's arithmetic. A missing field,
-a division by zero or an int beyond 64 bits is a failure of that one event. It is counted like an exception.
+`field("temp") > 30` describes a comparison; Python computes nothing. Expressions follow Python's arithmetic. What does not
+fit the type of the route is refused when it is installed. Otherwise a missing field, a division by zero or an int beyond 64 bits is a
+failure of that one event. It is counted like an exception.
 """
 
 from __future__ import annotations
 
+import datetime
+import enum
 import math
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias, Union
+from uuid import UUID
 
 from meshfold._native import plain_scalar
+from meshfold.core.durations import instant_ns
 from meshfold.core.errors import WiringError
+from meshfold.core.model.keys import plain_key
 from meshfold.core.operators.expression_form import apply
 
 __all__ = (
@@ -39,7 +45,7 @@ __all__ = (
     "value",
 )
 
-Operand: TypeAlias = Union["Expr", int, float, str, bool, None]
+Operand: TypeAlias = Union["Expr", int, float, str, bool, None, datetime.date, UUID, enum.Enum]
 Rounding: TypeAlias = Literal["even", "away", "up", "down", "zero"]
 
 
@@ -248,6 +254,10 @@ class Expr:
         """The float of a text or a number."""
         return self._op("to_float")
 
+    def to_ns(self) -> Expr:
+        """A `datetime`, or a text in ISO 8601 with a time zone, as ns since 1970 UTC."""
+        return self._op("to_ns")
+
     def to_bool(self) -> Expr:
         """False for None, zero and what is empty, otherwise true."""
         return self._op("to_bool")
@@ -309,6 +319,9 @@ def form_of(operand: object) -> Any:
     """Return an expression or a constant as plain JSON data. Raises `WiringError` for anything else."""
     if isinstance(operand, Expr):
         return operand.form
+    if isinstance(operand, datetime.datetime):
+        operand = instant_ns(operand, "a time in an expression")
+    operand = plain_key(operand)
     if (scalar := plain_scalar(operand)) is not None:
         operand = scalar
     if isinstance(operand, float) and not math.isfinite(operand):
@@ -323,7 +336,7 @@ def form_of(operand: object) -> Any:
         return operand
     raise WiringError(
         f"an expression cannot contain a {type(operand).__name__}",
-        fix="use an expression, a number, a text, a bool or None",
+        fix="use an expression, a number, a text, a bool, None, a date, a datetime, a UUID or a member of an enum",
         item="expression",
     )
 

@@ -85,7 +85,8 @@ class Installed(EdgeNote):
 def install(graph: GraphBase, installed: Installed) -> int:
     """Install an operator from its description and return its number.
 
-    :raises WiringError: if it would close a cycle, a stage has invalid settings, or a function is async
+    :raises WiringError: if it would close a cycle, a stage has invalid settings, a function is async, or an expression does not
+        fit the type that it reads
     """
     for run in installed.functions:
         for _, function in run:
@@ -93,8 +94,13 @@ def install(graph: GraphBase, installed: Installed) -> int:
     if installed.observer is not None:
         refuse_async(installed.observer)
     spec = installed.text
+    functions = installed.functions
     routes = list(installed.routes)
-    number = install_operator(graph, spec, routes, installed.functions, installed.observer)
+    if any(word in spec for word in ('"field"', '"value"', '"distinct"')):
+        from meshfold.core.operators.value_flow import prepared
+
+        spec, functions = prepared(spec, routes, functions)
+    number = install_operator(graph, spec, routes, functions, installed.observer)
     set_note(graph, number, installed)
     return number
 

@@ -208,6 +208,7 @@ class Pipeline(Generic[T]):
             return item
 
         act.__qualname__ = getattr(f, "__qualname__", type(f).__name__)
+        vars(act)["passes_value"] = True
         return self.stage(computed("map", act, "map"))
 
     def taint(self, *taints: str) -> Pipeline[T]:

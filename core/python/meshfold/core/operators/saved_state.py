@@ -105,6 +105,9 @@ def _parts(value: Any, own: type) -> Any:
         return value
     if kind is defaultdict and value.default_factory not in (None, *_FACTORIES.values()):
         raise TypeError(f"a defaultdict of {value.default_factory} cannot be restored")
+    if kind.__name__ == "TzInfo" and isinstance(value, datetime.tzinfo):
+        # pydantic has its own class for a fixed offset.
+        return ["timezone", _parts(value.utcoffset(None), own)]
     if kind in _FORMS:
         return [kind.__name__, *(_parts(part, own) for part in _FORMS[kind][0](value))]
     if kind.__module__ == "numpy" and hasattr(value, "dtype"):
@@ -120,6 +123,8 @@ def _parts(value: Any, own: type) -> Any:
         fields = {field: getattr(value, field) for field in value.__struct_fields__}
     elif isinstance(value, tuple) and (names := getattr(value, "_fields", None)):
         fields = dict(zip(names, value, strict=True))
+    elif hasattr(kind, "model_construct"):
+        fields = dict(value)
     else:
         raise TypeError(f"a {kind.__qualname__} cannot be restored")
     if _class(name, own) is not kind:
@@ -147,6 +152,8 @@ def _value(parts: Any, own: type) -> Any:
         raise ValueError(f"the class {rest[0]} does not exist or its module is not imported")
     if issubclass(kind, enum.Enum):
         return kind[fields[""]]
+    if hasattr(kind, "model_construct"):
+        return kind.model_construct(**fields)
     if not dataclasses.is_dataclass(kind):
         return kind(**fields)
     make: Any = kind
@@ -172,5 +179,7 @@ def _class(name: str, own: type) -> type | None:
     for step in path.split("."):
         target = getattr(target, step, None)
     records = (enum.Enum, msgspec.Struct, tuple)
-    is_record = isinstance(target, type) and (dataclasses.is_dataclass(target) or issubclass(target, records))
+    is_record = isinstance(target, type) and (
+        dataclasses.is_dataclass(target) or issubclass(target, records) or hasattr(target, "model_construct")
+    )
     return target if is_record else None

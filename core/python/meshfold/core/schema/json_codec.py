@@ -40,8 +40,9 @@ class JsonCodec:
         self.shape = given if declared is None else normal_form(given)
         #: whether the type refuses a field that it does not have
         self.is_closed = declared is not None and _is_closed(given)
+        #: the Python type; None if only the shape is known
+        self.declared = declared
         #: the class of all values; None if only the decoder can check them
-        self._declared = declared
         self._of = of = _class_of(declared)
         self._write = write
         self._read = read
@@ -50,7 +51,7 @@ class JsonCodec:
         self._null_hides = of is None or _null_may_hide_a_number(self.shape)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return (untyped_json, (self.shape,)) if self._declared is None else (json_codec, (self._declared,))
+        return (untyped_json, (self.shape,)) if self.declared is None else (json_codec, (self.declared,))
 
     def encode(self, value: Any) -> bytes:
         """Return the value as compact JSON that `decode` accepts."""

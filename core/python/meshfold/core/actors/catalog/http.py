@@ -150,6 +150,9 @@ class HttpListen(Actor):
     answer in `timeout` 504. Another path gets 404, another method 405, a larger body 413, and wrong JSON 400. Bodies are read as
     in `http_request`. `address` gets `host:port` at each start, which tells the free port that 0 stands for.
 
+    With `raw`, a request also has `raw.body`, its bytes in base64, and `raw.query`, the text after the `?`. Use them to check the
+    signature of a webhook, or to read all values of a repeated parameter: `query` has only the last.
+
     There is no TLS and no login, and there are at most 256 connections. Put a reverse proxy before it on a public network.
     """
 

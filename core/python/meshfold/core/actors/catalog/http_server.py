@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import os
 import queue
@@ -45,6 +46,7 @@ class Listening(msgspec.Struct):
     methods: list[Method] | None = None
     bytes_max: Size = 1 << 20
     timeout: Seconds = 30.0
+    raw: bool = False
 
     def __post_init__(self) -> None:
         split_address(self.listen)
@@ -225,10 +227,11 @@ class _Handler(BaseHTTPRequestHandler):
             return Response(HTTPStatus.REQUEST_TIMEOUT)
         query = dict(parse_qsl(target.query, keep_blank_values=True))
         body = read_body(data, self.headers, strict=True)
+        request = {"method": self.command, "path": path, "query": query, "headers": headers, "body": body}
+        if config.raw:
+            request["raw"] = {"body": base64.b64encode(data).decode(), "query": target.query}
         self._allow(config.timeout)
-        return self._server.ask(
-            {"method": self.command, "path": path, "query": query, "headers": headers, "body": body}
-        )
+        return self._server.ask(request)
 
     def _body(self, headers: dict[str, str], most: int) -> bytes | None:
         """Return the body, or None if it is too large. Raises `ValueError` if it is not valid."""

@@ -35,12 +35,25 @@ def each() -> Program:
     return Program("each", window=CAPACITY_EVENTS)
 
 
+@native("in any, count int", "out list")
+def gather(timeout: Seconds = 60.0) -> Program:
+    """Joins what was made from the items of `each` into a list, in the order of arrival. Connect `each.done` to `count`.
+
+    Events belong together if they have the same key and the same first cause, so lists that overlap in time stay apart. A list
+    that is not complete after `timeout`, as when the tick of one item has failed, is given up and reported as a failure.
+    """
+    return Program("gather", {"wait": positive_ns(timeout, "timeout")})
+
+
 @native("in any, flush pulse", "out list or array, count int", count=100, seconds=5)
 def collect(count: Count = 10, seconds: Seconds | None = None) -> Program:
-    """Gathers events in a list, and emits it with its length. An empty list is never emitted.
+    """Gathers the events of each key in a list, and emits it with its length. An empty list is never emitted.
 
-    That happens at `count` events, at `flush`, `seconds` after its first event, before it exceeds 64 MiB, and when the network
-    drains. NumPy arrays of a fixed shape become one array with a further axis in front. Other values without a JSON form become
+    That happens at `count` events, at `flush`, `seconds` after its first event, and when the network drains. A `flush` with a
+    key leaves the lists of other keys. The oldest list goes early if all together would exceed 64 MiB or 65,536 keys. To join
+    what `each` has split, use `gather`.
+
+    NumPy arrays of a fixed shape become one array with a further axis in front. Other values without a JSON form become
     a `list[bytes]`.
     """
     return Program(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
 import msgspec
@@ -126,21 +126,32 @@ class _Template(NativeActor):
                 )
         return {port: Var(port, default=result) for port in numbers}
 
+    def always_emits(self) -> Sequence[str]:
+        settings = self._program.settings
+        if self._program.behavior != "formulas" or settings.get("once") or "errors" in settings:
+            return ()
+        formulas = settings["all"]
+        if any(formula.when is not True or formula.last or formula.input is not None for formula in formulas):
+            return ()
+        outputs = [formula.output for formula in formulas]
+        return [port for number, port in enumerate(self._outputs) if outputs.count(number) == 1]
+
     def native(self) -> Native:
         routes = self.wiring.routes
         program = self._program
         schemas = {port: routes[port].schema for port in (*self._inputs, *self._outputs)}
-        if program.on_floats is not None and [schema.kind for schema in schemas.values()] == [
-            "float",
-            "float",
-        ]:
+        maps_floats = [schema.kind for schema in schemas.values()] == ["float", "float"]
+        if program.on_floats is not None and maps_floats and not self.wiring.reports_ticks:
             return Native([Stage("map", {"expr": program.on_floats.form})], *self._inputs, *self._outputs)
         ports = tuple(Port(number, routes[port]) for number, port in enumerate(self._inputs))
         sides = {str(number): routes[port] for number, port in enumerate(self._outputs)}
         settings = self._settings(schemas, wired=not self.wiring.connected.isdisjoint(self._inputs))
+        if self.wiring.reports_ticks:
+            settings["announce"] = True
         if program.wait == "any":
             return Native([Stage("template", settings, ports, sides)])
-        waiting = {"wait": program.wait, "capacity": [CAPACITY_EVENTS] * len(ports)}
+        wait = "by_cause" if self.wiring.by_cause else program.wait
+        waiting = {"wait": wait, "capacity": [CAPACITY_EVENTS] * len(ports)}
         return Native([Stage("tick", waiting, ports), Stage("template", settings, sides=sides)])
 
     def _settings(self, schemas: Mapping[str, Schema[Any]], *, wired: bool) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from meshfold.core.actors.design.branches import Branches
 from meshfold.core.actors.names import actor_of
 
 if TYPE_CHECKING:
@@ -19,7 +20,13 @@ def warnings(topology: Topology) -> Iterator[str]:
     """Yield the warnings of `Network.check`."""
     wired = topology.wired()
     members = topology.members
+    branches = Branches(topology)
     for name, member in members.items():
+        if branches.may_shift(name):
+            yield (
+                f"{name} pairs its events by position, so a tick that fails in one of its branches shifts later pairs; "
+                "pair them with by_key, or use on_failure=Stop() there"
+            )
         if len(members) > 1 and wired.isdisjoint(f"{name}.{own}" for own in member.ports):
             yield f"{name} is connected to nothing"
         else:

@@ -12,6 +12,7 @@ import multiprocessing
 import os
 import pickle
 import signal
+import sys
 import threading
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -109,7 +110,7 @@ def serve(pipe: Connection, name: str, pickled: bytes, memory: bytes, concurrent
     # A signal to the whole group is for the parent, which may want to drain first.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    threading.Thread(target=_end_with_parent, daemon=True).start()
+    _watch_parent()
     with pipe, contextlib.suppress(EOFError, OSError):
         try:
             actor = pickle.loads(pickled)
@@ -130,8 +131,20 @@ def serve(pipe: Connection, name: str, pickled: bytes, memory: bytes, concurrent
             pipe.send(("stop", reason_of(error)))
 
 
-def _end_with_parent() -> None:
+def _watch_parent() -> None:
+    """End this process when its parent has ended."""
     parent = multiprocessing.parent_process()
-    if parent is not None:
+    if parent is None:
+        return
+
+    def wait() -> None:
         parent.join()
         os._exit(1)
+
+    threading.Thread(target=wait, daemon=True).start()
+    if sys.platform == "linux":
+        import fcntl
+
+        # The thread cannot run while native code holds the interpreter lock. SIGIO comes when the pipe closes, and needs no lock.
+        fcntl.fcntl(parent.sentinel, fcntl.F_SETOWN, os.getpid())
+        fcntl.fcntl(parent.sentinel, fcntl.F_SETFL, fcntl.fcntl(parent.sentinel, fcntl.F_GETFL) | os.O_ASYNC)

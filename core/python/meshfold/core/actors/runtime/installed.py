@@ -165,7 +165,8 @@ class InstalledActor(Background):
         maps = len(member.inputs) == len(member.outputs) == 1 and all(
             port.schema.codec is None for port in member.outputs.values()
         )
-        return function_of(member.actor) if direct and maps and not (saved and saved.waiting) else None
+        has_ticks = self.wiring.reports_ticks or (saved is not None and saved.waiting)
+        return function_of(member.actor) if direct and maps and not has_ticks else None
 
     def _make_step(self, *, queued: bool) -> LocalStep:
         """Make the step and, unless each tick can run in the turn of its events, the worker."""
@@ -269,6 +270,8 @@ class InstalledActor(Background):
         """Return whether it can run on as it is after an edit."""
         halted = self.step is not None and self.step.stopping
         if member is not self.member or halted or wiring.routes != self.wiring.routes:
+            return False
+        if wiring.by_cause != self.wiring.by_cause:
             return False
         member.actor.wiring = wiring
         return wiring.connected == self.wiring.connected or not isinstance(member.actor, NativeActor)

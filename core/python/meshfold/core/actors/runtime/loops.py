@@ -93,6 +93,7 @@ class LoopWorker(Worker):
             async with limit:
                 if not self._alive:
                     await self._abegin_life()
+                self._step.report_tick(tick)
                 await _finish(getattr(self._step.actor, tick.method)(tick))
         except BaseException as raised:  # noqa: BLE001 - the policy decides
             error = raised

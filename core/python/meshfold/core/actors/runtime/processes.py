@@ -225,6 +225,8 @@ class ProcessWorker(ThreadWorker):
         self._busy.add(seat)
         try:
             child = self._child(seat)
+            for tick in rest:
+                self._step.report_tick(tick)
             child.give(rest)
             while rest and failure is None:
                 failure = self._settle_ended(child, rest)

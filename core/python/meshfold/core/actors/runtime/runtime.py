@@ -27,6 +27,7 @@ from meshfold._native import (
     wait_idle,
 )
 from meshfold.core.actors.actor import NativeActor, Wiring
+from meshfold.core.actors.design.branches import Branches
 from meshfold.core.actors.design.topology import Topology
 from meshfold.core.actors.names import actor_of
 from meshfold.core.actors.report import NetworkEvent, Reports
@@ -66,12 +67,18 @@ class Runtime:
     """The running side of a network. The caller lets one thread at a time change it."""
 
     def __init__(
-        self, graph: Graph, name: str, keyspace: Keyspace | None, placement: Placement | None
+        self,
+        graph: Graph,
+        name: str,
+        keyspace: Keyspace | None,
+        placement: Placement | None,
+        *,
+        report_ticks: bool,
     ) -> None:
         bell = threading.Event()
         self._graph = graph
         self._placement = placement
-        self.reports = Reports(graph, name)
+        self.reports = Reports(graph, name, ticks=report_ticks)
         self._host = Host(
             graph, name, self.reports, None if keyspace is None else bell.set, StreamPorts(graph, name)
         )
@@ -258,11 +265,13 @@ class Runtime:
     ) -> list[InstalledActor]:
         members = self._here(topology)
         wired = topology.wired()
+        branches = Branches(topology)
         coming: dict[str, tuple[Member, Wiring]] = {}
         for name, member in members.items():
             routes = {own: topology.route(f"{name}.{own}") for own in member.ports}
+            connected = _shared_set(*[own for own in routes if f"{name}.{own}" in wired])
             wiring = Wiring(
-                routes, _shared_set(*[own for own in routes if f"{name}.{own}" in wired]), self._shared
+                routes, connected, self._shared, branches.pairs_by_cause(name), self.reports.ticks
             )
             if name not in self.actors or not self.actors[name].stays(member, wiring):
                 coming[name] = (member, wiring)

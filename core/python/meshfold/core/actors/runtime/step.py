@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from abc import ABC, abstractmethod
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from meshfold._native import StepBase, in_turn, wall_ns
@@ -52,7 +53,10 @@ class Step(StepBase, ABC):
         outputs = [
             (port, own, routes[own], port.collapse) for own, port in ports.items() if isinstance(port, Out)
         ]
-        return super().__new__(cls, graph, cls.tick_class, actor.run, inputs, outputs)
+        run = actor.run
+        if graph is not None and actor.wiring.reports_ticks:
+            run = partial(_run_reported, args[4], args[1], run)
+        return super().__new__(cls, graph, cls.tick_class, run, inputs, outputs)
 
     def __init__(
         self, graph: Kernel | None, name: str, actor: Actor, ports: Mapping[str, In[Any] | Out[Any]]
@@ -210,6 +214,11 @@ class LocalStep(Step):
             self.report_failure(tick, reason)
         return ending is None or ending.failure is None
 
+    def report_tick(self, tick: Tick[Any]) -> None:
+        """Report that a worker begins a tick, if the network reports ticks."""
+        if self.reports.ticks:
+            self.reports.add(_tick_report(self.name, tick))
+
     def report_failure(self, tick: Tick[Any] | None, reason: str) -> NetworkEvent:
         """Count and report a failure, and return the report."""
         event = NetworkEvent(
@@ -223,6 +232,18 @@ class LocalStep(Step):
         self.count_failure(reason)
         self.reports.add(event)
         return event
+
+
+def _tick_report(actor: str, tick: Tick[Any]) -> NetworkEvent:
+    inputs = tuple(tick.event(port).id for port in tick.ports)
+    return NetworkEvent(kind="tick", actor=actor, tick=tick.id, attempt=tick.attempt, inputs=inputs)
+
+
+def _run_reported(
+    reports: Reports, actor: str, run: Callable[[Tick[Any]], object], tick: Tick[Any]
+) -> object:
+    reports.add(_tick_report(actor, tick))
+    return run(tick)
 
 
 def _nothing() -> None:

@@ -70,9 +70,16 @@ class TemplateSupervisor:
             settle_template(self._graph, self.number, "resume")
 
     def _failed(
-        self, why: str, attempt: int, dead: int, last: int, *events: Event[Any]
+        self, why: str | None, attempt: int, dead: int, last: int, *events: Event[Any]
     ) -> NetworkEvent | None:
-        """Settle and report a tick. Return its dead letter, if it has one."""
+        """Settle and report a tick. Return its dead letter, if it has one. `why` is None if the tick has succeeded."""
+        inputs = tuple(event.id for event in events)
+        tick = inputs[last] if inputs else ""
+        report = NetworkEvent(kind="tick", actor=self._name, tick=tick, attempt=attempt, inputs=inputs)
+        if self._reports.ticks:
+            self._reports.add(report)
+        if why is None:
+            return None
         policy, pause = self._escalation.choose(attempt, dead, now_ns(self._graph))
         verdict, kind = _ACTIONS[type(policy)]
         self.stopped = verdict == "stop"
@@ -81,11 +88,7 @@ class TemplateSupervisor:
         settle_template(
             self._graph, self.number, "skip" if policy == DeadLetter(0) else verdict, round(pause * 1e9), why
         )
-        inputs = tuple(event.id for event in events)
-        tick = inputs[last] if inputs else ""
-        report = NetworkEvent(
-            kind="failed", actor=self._name, tick=tick, attempt=attempt, error=why, inputs=inputs
-        )
+        report = replace(report, kind="failed", error=why)
         self._reports.add(report)
         if kind is not None:
             self._reports.add(report := replace(report, kind=kind))

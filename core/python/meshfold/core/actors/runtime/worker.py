@@ -94,7 +94,7 @@ class Worker:
 
     def _run_ticks(self, leases: Leases) -> BaseException | None:
         """Run and commit ticks until none is left or one needs the supervisor. Return what the actor raised."""
-        run = self._step.actor.run if self._alive else self._call
+        run = self._step.actor.run if self._alive and not self._step.reports.ticks else self._call
         try:
             for tick in leases:
                 run(tick)
@@ -118,6 +118,7 @@ class Worker:
     def _call(self, tick: Tick[Any]) -> None:
         if not self._alive:
             self._begin_life()
+        self._step.report_tick(tick)
         getattr(self._step.actor, tick.method)(tick)
 
     def _begin_life(self) -> None:
