@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     )
     from meshfold.core.actors import Actor, In, Network, Out, Tick, template
     from meshfold.core.actors.actor import actor
-    from meshfold.mesh import Bridge, Job, LocalMesh, Node, Work, WorkQueue
+    from meshfold.mesh import Bridge, Job, LocalMesh, Node, Work, WorkQueue, call
 
     __version__: str
 
@@ -79,6 +79,7 @@ __all__ = (
     "WorkQueue",
     "WriteBinding",
     "actor",
+    "call",
     "count",
     "field",
     "key",
@@ -92,7 +93,7 @@ __all__ = (
 )
 
 _OF_ACTORS = ("Actor", "In", "Network", "Out", "Tick", "actor", "template")
-_OF_MESH = ("Bridge", "Job", "LocalMesh", "Node", "Work", "WorkQueue")
+_OF_MESH = ("Bridge", "Job", "LocalMesh", "Node", "Work", "WorkQueue", "call")
 
 
 def _load(name: str) -> object:

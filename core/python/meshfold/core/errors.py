@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 __all__ = (
+    "CallFailed",
     "ClockSkew",
     "ConfigError",
     "ConsensusError",
@@ -313,6 +314,12 @@ class TransportTimeout(MeshError):
 
     code = "mesh.transport_timeout"
     retryable = True
+
+
+class CallFailed(MeshError):
+    """The function that serves a call has raised an error whose class the caller does not have. Fields: `kind`, `node`."""
+
+    code = "mesh.call_failed"
 
 
 class TooLarge(MeshError):

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from meshfold.mesh.protocol.problem import Problem as Problem
     from meshfold.mesh.protocol.queues import QueueSnapshot as QueueSnapshot
     from meshfold.mesh.protocol.report import Report as Report
+    from meshfold.mesh.rpc.call_route import CallRoute as CallRoute
+    from meshfold.mesh.rpc.call_route import call
     from meshfold.mesh.rpc.control_log import NodeLog as NodeLog
     from meshfold.mesh.rpc.election import Election as Election
     from meshfold.mesh.work.join import MeshJoinPlan as MeshJoinPlan
@@ -49,11 +51,14 @@ __all__ = (
     "NodePlacement",
     "Work",
     "WorkQueue",
+    "call",
     "not_before",
 )
 
 _HOMES = {
     "Bridge": "meshfold.mesh.live",
+    "CallRoute": "meshfold.mesh.rpc.call_route",
+    "call": "meshfold.mesh.rpc.call_route",
     "Cause": "meshfold.mesh.protocol.lineage",
     "Context": "meshfold.mesh.member.context",
     "Election": "meshfold.mesh.rpc.election",

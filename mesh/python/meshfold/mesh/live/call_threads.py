@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
@@ -22,27 +23,29 @@ class CallThreads:
         self._name = name
         self._function = function
         #: None ends a thread
-        self._calls: SimpleQueue[tuple[asyncio.Future[object], object] | None] = SimpleQueue()
+        self._calls: SimpleQueue[tuple[asyncio.Future[object], contextvars.Context, object] | None] = (
+            SimpleQueue()
+        )
         self._threads = 0
         self._running = 0
 
     def call(self, argument: object) -> asyncio.Future[object]:
-        """Call the function. Cancelling the result does not end the call."""
+        """Call the function with the present context variables. Cancelling the result does not end the call."""
         self._running += 1
         if self._running > self._threads:
             self._threads += 1
             threading.Thread(target=self._serve, name=f"meshfold handler {self._name}", daemon=True).start()
         done: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        self._calls.put((done, argument))
+        self._calls.put((done, contextvars.copy_context(), argument))
         return done
 
     def _serve(self) -> None:
         while (call := self._calls.get()) is not None:
-            done, argument = call
+            done, context, argument = call
             result = None
             failure: Exception | None = None
             try:
-                result = self._function(argument)
+                result = context.run(self._function, argument)
             except StopIteration as error:
                 # A future cannot have this exception.
                 failure = RuntimeError(repr(error))

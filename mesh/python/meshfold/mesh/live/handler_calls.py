@@ -24,6 +24,8 @@ from meshfold.core.errors import Rejected
 from meshfold.mesh.live.call_threads import CallThreads
 from meshfold.mesh.live.handler_spec import HandlerSpec
 from meshfold.mesh.live.lanes import Lanes, WaitingEvent
+from meshfold.mesh.telemetry import Recorder
+from meshfold.mesh.telemetry.app_spans import handler_span
 
 __all__ = ("FOR_EVER", "EventSource", "HandlerCalls")
 
@@ -67,6 +69,7 @@ class HandlerCalls(Generic[T]):
     def __init__(
         self,
         graph: Graph,
+        recorder: Recorder,
         scope: Scope,
         spec: HandlerSpec,
         retry: Retry,
@@ -75,6 +78,7 @@ class HandlerCalls(Generic[T]):
         counters: Counter[str],
     ) -> None:
         self._graph = graph
+        self._recorder = recorder
         self._spec = spec
         self._retry = retry
         self._source = source
@@ -169,11 +173,13 @@ class HandlerCalls(Generic[T]):
     async def _call(self, taken: list[WaitingEvent[T]]) -> BaseException | None:
         spec = self._spec
         try:
-            items = [waiting.event if spec.takes_events else waiting.event.value for waiting in taken]
+            events = [waiting.event for waiting in taken]
+            items = events if spec.takes_events else [event.value for event in events]
             argument = items if spec.batch else items[0]
-            result = spec.function(argument) if spec.is_async else await self._threads.call(argument)
-            while inspect.isawaitable(result):
-                result = await result
+            with handler_span(self._recorder, spec.name, events):
+                result = spec.function(argument) if spec.is_async else await self._threads.call(argument)
+                while inspect.isawaitable(result):
+                    result = await result
         except Exception as error:  # noqa: BLE001 - it is tried again, or given up
             return error
         except asyncio.CancelledError as error:

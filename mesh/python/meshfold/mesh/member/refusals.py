@@ -26,6 +26,7 @@ RECENT_MAX: Final = 256
 FREQUENT_QUERIES: Final = frozenset(
     (
         "clock",
+        "invoke",
         "election_keep",
         "challenge",
         "raft_channel",

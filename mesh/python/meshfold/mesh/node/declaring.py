@@ -7,10 +7,11 @@ else when it is, in the order of the declarations. Until then the program holds 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from meshfold.core.errors import WiringError
+from meshfold.mesh.base.reply import Reply
 
 if TYPE_CHECKING:
     from meshfold.mesh.node.session import Session
@@ -57,6 +58,10 @@ class Declares(ABC):
     @abstractmethod
     def _running(self) -> Session:
         """Return the running parts. Raises `WiringError` if the node is not connected."""
+
+    @abstractmethod
+    def _reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
+        """Run a coroutine in the node's event loop."""
 
     def _declare(self, what: str, start: Callable[[Session], T]) -> T:
         """Return what `start` returns, or before the node is entered a stand-in for it.

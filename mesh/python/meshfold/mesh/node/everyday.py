@@ -7,9 +7,9 @@ import contextlib
 import signal
 import threading
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from datetime import UTC, datetime
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, cast
 
 from meshfold.core import Event, Graph, Pipeline, Route, Stream, SystemClock
@@ -22,6 +22,7 @@ from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live.base import LEVELS, Bridge, Level
 from meshfold.mesh.node.declaring import Declares
 from meshfold.mesh.node.pipes import Pipes, is_private
+from meshfold.mesh.telemetry.app_spans import active_traceparent
 
 if TYPE_CHECKING:
     from meshfold.mesh.node.apps.runner import App
@@ -43,10 +44,9 @@ class Everyday(Declares):
         super().__init__()
         #: held while a bridge is looked up or made, because any thread may be the first to use a route
         self._bridging = threading.Lock()
-
-    @abstractmethod
-    def _reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
-        """Run a coroutine in the node's event loop."""
+        #: has the streams of durable routes, and nothing else
+        self._tails: Graph | None = None
+        self._pipes = Pipes(self._node)
 
     @abstractmethod
     def _connected(self) -> Session | None:
@@ -73,7 +73,8 @@ class Everyday(Declares):
 
         The first call shares the route. On a durable route it returns when the event is on this node's disk. From there it is sent
         as soon as possible, also by the next run. On a live route it returns when the event is in memory. Events keep the order of
-        the calls, unless a call has to wait for room. Calls that wait together share one write.
+        the calls, unless a call has to wait for room. Calls that wait together share one write. The event continues the
+        active OpenTelemetry span, unless it has `parents`.
 
         :param until: wait for more on a durable route: `durable`, `stored` or `replicated`, as for `Bridge.reached`
         :param timeout: how long to wait for that. After a timeout the event is still on its way, so do not publish it again
@@ -95,6 +96,8 @@ class Everyday(Declares):
                     fix='declare the route with keep="7d"',
                     item="until",
                 )
+        if not envelope.get("parents") and not envelope.get("traceparent"):
+            envelope["traceparent"] = active_traceparent()
         graph = session.me.graph
         try:
             event = graph.try_publish(r, value, **envelope)
@@ -123,7 +126,7 @@ class Everyday(Declares):
         """
         since_ns = SystemClock.wall_ns()
         has_history = r.contract in ("at_least_once", "effectively_once")
-        graph = self._tail_graph if has_history else self._node.graph
+        graph = self._tail_graph() if has_history else self._node.graph
         is_latest = r.contract == "latest"
         stream = graph.stream(r, replay_latest=is_latest, capacity=capacity, overflow="drop_oldest")
         if not r.is_durable:
@@ -136,15 +139,15 @@ class Everyday(Declares):
             raise
         return stream
 
-    @cached_property
     def _tail_graph(self) -> Graph:
-        """Has the streams of durable routes, and nothing else."""
-        return Graph()
+        with self._bridging:
+            self._tails = self._tails or Graph()
+            return self._tails
 
     def _tail(self, r: Route[Any], since_ns: int, session: Session) -> None:
         session.trust.require(Action.META_READ, r)
         since = datetime.fromtimestamp(since_ns / 1e9, UTC)
-        session.scope.call_soon_threadsafe(lambda: session.store.routes.tail(r, self._tail_graph, since))
+        session.scope.call_soon_threadsafe(lambda: session.store.routes.tail(r, self._tail_graph(), since))
 
     def _read_once(self, r: Route[Any], session: Session) -> None:
         with self._bridging:
@@ -171,10 +174,6 @@ class Everyday(Declares):
 
     def _connect_pipeline(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
         self._declare("a pipeline", lambda session: self._pipes.connect(session, inputs, outputs))
-
-    @cached_property
-    def _pipes(self) -> Pipes:
-        return Pipes(self._node)
 
     def run(self, app: App | None = None) -> None:
         """Enter the node, and run it until SIGTERM, SIGHUP or Ctrl-C. Call it in the main thread, outside an event loop.

@@ -25,6 +25,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.lazy_store import LazyStore
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.source import Source
+from meshfold.mesh.telemetry import Recorder
 
 __all__ = ("HandlerRun",)
 
@@ -47,6 +48,7 @@ class HandlerRun(Bridge):
     def __init__(
         self,
         me: ThisNode,
+        recorder: Recorder,
         scope: Scope,
         bridges: Bridges,
         live: BridgeFactory,
@@ -60,6 +62,7 @@ class HandlerRun(Bridge):
     ) -> None:
         super().__init__(route, scope)
         self._graph = me.graph
+        self._recorder = recorder
         self._bridges = bridges
         self._live = live
         self._store = store
@@ -133,7 +136,14 @@ class HandlerRun(Bridge):
         bridge = self._read_live(contract)
         what = f"the handler {self._spec.name} of {self.route.text}"
         calls = self._calls = HandlerCalls[int](
-            self._graph, scope, self._spec, self._spec.retry or Retry(0), self._events, what, self._tally
+            self._graph,
+            self._recorder,
+            scope,
+            self._spec,
+            self._spec.retry or Retry(0),
+            self._events,
+            what,
+            self._tally,
         )
         scope.defer(calls.stop)
         scope.spawn("waiting for a producer", self._wait_for_producer(bridge))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
-from meshfold.core import Retry, Route
+from meshfold.core import Event, Retry, Route
 from meshfold.core.durations import Duration
 from meshfold.core.model.arguments import check_choice
 from meshfold.mesh.base.reply import Reply
@@ -17,10 +17,16 @@ __all__ = ("Handler", "HandlesEvents")
 
 Argument = TypeVar("Argument")
 Result = TypeVar("Result")
+T = TypeVar("T")
+Values = TypeVar("Values")
+Events = TypeVar("Events")
 
 
 class Handler(Generic[Argument, Result]):
-    """A function that a node calls with the events of a route. Made by `Node.on`. Calling it calls the function, as a test may."""
+    """A function that a node calls for events or calls. Made by `Node.on` and `Node.serve`.
+
+    Calling it calls the function, as a test may.
+    """
 
     def __init__(self, function: Callable[[Argument], Result], name: str, run: Bridge) -> None:
         self._function = function
@@ -40,6 +46,7 @@ class Handler(Generic[Argument, Result]):
         """In this run: the events that were `handled`, are `waiting`, or were `dropped` by reason, and the calls that have `failed`.
 
         `dead_letters` has the events in all dead letters. On a live route, `given_up` counts those that would have become one.
+        For `serve`: the calls that were `handled`, have `failed`, were `cancelled` or `declined`, or are `waiting` for their answer.
 
         :raises WiringError: if the node was never connected
         """
@@ -53,8 +60,38 @@ class Handler(Generic[Argument, Result]):
         return self._run.close()
 
 
+class _OnDecorator(Protocol[Values, Events]):
+    """Takes a function of values, or of events."""
+
+    @overload
+    def __call__(self, function: Callable[[Values], Result], /) -> Handler[Values, Result]: ...
+
+    @overload
+    def __call__(self, function: Callable[[Events], Result], /) -> Handler[Events, Result]: ...
+
+
+class _Options(TypedDict, total=False):
+    concurrency: int
+    retry: Retry | None
+    linger: Duration | None
+    name: str | None
+    contract: Literal["at_least_once", "at_most_once"] | None
+    since: Literal["first", "last"] | int | datetime | None
+    site: str | None
+
+
 class HandlesEvents(Declares):
     """The part of `Node` that has its handlers."""
+
+    @overload
+    def on(
+        self, r: Route[T], *, batch: None = None, **options: Unpack[_Options]
+    ) -> _OnDecorator[T, Event[T]]: ...
+
+    @overload
+    def on(
+        self, r: Route[T], *, batch: int, **options: Unpack[_Options]
+    ) -> _OnDecorator[list[T], list[Event[T]]]: ...
 
     def on(
         self,
@@ -68,7 +105,7 @@ class HandlesEvents(Declares):
         contract: Literal["at_least_once", "at_most_once"] | None = None,
         since: Literal["first", "last"] | int | datetime | None = None,
         site: str | None = None,
-    ) -> Callable[[Callable[[Argument], Result]], Handler[Argument, Result]]:
+    ) -> _OnDecorator[Any, Any]:
         """Decorate a function that handles the events of a route. It works before and after the node is entered.
 
         The function gets the value, or the event if its parameter is annotated as `Event`. An `async def` runs in the node's event
@@ -109,4 +146,4 @@ class HandlesEvents(Declares):
             )
             return Handler(function, spec.name, run)
 
-        return decorate
+        return cast("_OnDecorator[Any, Any]", decorate)

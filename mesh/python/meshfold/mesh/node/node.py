@@ -26,6 +26,7 @@ from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.directory import Member
 from meshfold.mesh.member.enrolment.find_enrolment import find_enrolment
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold.mesh.node.calling import MakesCalls
 from meshfold.mesh.node.cancel_scope import CancelScope, is_requested_end
 from meshfold.mesh.node.declaring_work import DeclaresWork
 from meshfold.mesh.node.everyday import Everyday
@@ -58,13 +59,14 @@ def _text(path: str | Path | None) -> str | None:
     return None if path is None else str(path)
 
 
-class Node(Everyday, HandlesEvents, DeclaresWork):
+class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
     """A member of a mesh: a local graph, and bridges that carry its routes.
 
     Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With `with` it runs in its own
     event loop in a thread, and calls block. `run` and `lifespan` enter it, too. It can be entered once.
 
-    Most programs need `publish`, `on`, `stream` and `pipe`. Below them, `share` and `read` return bridges. Handlers, pipelines,
+    Most programs need `publish`, `on`, `stream`, `pipe`, `serve` and `call`.
+    Below them, `share` and `read` return bridges. Handlers, pipelines,
     bridges and work can be declared before the node is entered. Entering then starts them, and raises their errors.
 
     A node that has joined once, and is no voter, needs no broker and no voter to start. Entering it waits for them for at most four seconds.
@@ -385,7 +387,7 @@ class Node(Everyday, HandlesEvents, DeclaresWork):
         correlation: str | None = None,
         parents: Iterable[Event[Any] | str] = (),
     ) -> Reply[WriteAnswer[T]]:
-        """Ask the node that shares the request route `r` to write `value`, and return the outcome.
+        """Ask the node that shares the request route `r` to write `value`, and return the outcome. For a question, use `call`.
 
         The value is sealed to the owner, which checks the grant, its budget and the fence, and publishes the value on its request
         route, at most once. Requests of this node for one route are accepted in the order of the calls. The owner runs its

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -57,6 +57,7 @@ from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.presence.key_relay import KeyRelay
 from meshfold.mesh.presence.voter_watch import VoterWatch
+from meshfold.mesh.protocol.invocations import INVOKE
 from meshfold.mesh.protocol.report import REPORT
 from meshfold.mesh.protocol.route_rows import ROWS
 from meshfold.mesh.rpc.clock_check import ClockCheck
@@ -72,6 +73,7 @@ from meshfold.mesh.voter.voter_services import VoterParts
 
 if TYPE_CHECKING:
     from meshfold.mesh.live.handler_spec import HandlerSpec
+    from meshfold.mesh.node.calls import Calls
     from meshfold.mesh.node.network_host import NetworkHost
     from meshfold.mesh.sites.parts import Parts
     from meshfold.mesh.store.options import ReadOptions
@@ -97,6 +99,8 @@ class _Stages(NamedTuple):
     live: Scope
     durable: Scope
     work: Scope
+    #: they outlive the handlers, which may call this node
+    calls: Scope
     handlers: Scope
     #: the rest of a start without the mesh
     arrival: Scope
@@ -329,6 +333,7 @@ class Session:
         )
         responder.serve(REPORT, self.reporter.report)
         responder.serve(ROWS, tables.page)
+        responder.serve(INVOKE, lambda caller, invocation: self.calls.answer(caller, invocation))
         producers = Producers(me, trust.directory, self.requester, self.presence.discovery, self.failover)
         NodeHandlers(me, trust, records, responder, bridges, self.failover, producers)
         self.inspector = Inspector(
@@ -352,6 +357,15 @@ class Session:
             self.bridge_factory.rule,
         )
 
+    @cached_property
+    def calls(self) -> Calls:
+        """The calls that this node serves and makes."""
+        from meshfold.mesh.node.calls import Calls
+
+        # Two threads may be the first to ask.
+        calls: Calls = vars(self).setdefault("calls", Calls(self, self._stages.calls))
+        return calls
+
     def shared(self, route: Route[Any]) -> Bridge | None:
         """Return the open bridge that shares a route. For a route that is declared as durable, only one that stores it."""
         live = None if route.is_durable else self.bridges.outgoing.get(route.address)
@@ -372,6 +386,7 @@ class Session:
             self.store.routes.require_free_name(route, options)
         run = HandlerRun(
             self.me,
+            self.records.recorder,
             self._stages.handlers,
             self.bridges,
             self.bridge_factory,

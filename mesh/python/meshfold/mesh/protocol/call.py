@@ -70,6 +70,8 @@ class Call(Generic[RequestT, AnswerT]):
     changes_mesh: bool
     #: whether the answer is about routes; it then carries the grants of its sender, against which it is checked
     about_routes: bool = False
+    #: whether its handler limits the requests that it works on; they then take no place from other commands
+    has_own_limits: bool = False
 
     def __post_init__(self) -> None:
         if _refuses_unknown_fields(self.request) != self.changes_mesh:

@@ -16,7 +16,7 @@ from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import REJECT_REASONS
 from meshfold.mesh.protocol.call import Record
 
-__all__ = ("ErrorRecord",)
+__all__ = ("ErrorRecord", "bounded_fields", "bounded_text")
 
 #: The most characters in a message or a fix, in the value of a field, and in a code or the name of a field.
 MESSAGE_CHARS_MAX: Final = 4096
@@ -44,16 +44,16 @@ class ErrorRecord(Record, frozen=True, omit_defaults=True):
     @classmethod
     def of(cls, error: MeshfoldError) -> ErrorRecord:
         """Return the record of an error."""
-        what = _text(error.what, MESSAGE_CHARS_MAX)
-        fix = _text(error.fix, MESSAGE_CHARS_MAX)
-        return cls(error.code, what, fix, error.retryable, _bounded(error.fields))
+        what = bounded_text(error.what, MESSAGE_CHARS_MAX)
+        fix = bounded_text(error.fix, MESSAGE_CHARS_MAX)
+        return cls(error.code, what, fix, error.retryable, bounded_fields(error.fields))
 
     def to_error(self) -> MeshfoldError:
         """Return the error as its own class, so that callers catch it like a local one.
 
         An error of a newer version is of the base class of its component, and keeps its `code` and `retryable`.
         """
-        fields = _bounded(self.fields)
+        fields = bounded_fields(self.fields)
         if self.code == FrameRejected.code:
             return _rejection(fields)
         kind = _CLASSES.get(self.code) or _CLASSES.get(self.code.partition(".")[0], MeshfoldError)
@@ -72,7 +72,8 @@ def _rejection(fields: dict[str, object]) -> FrameRejected:
     return error
 
 
-def _bounded(fields: Mapping[str, object]) -> dict[str, object]:
+def bounded_fields(fields: Mapping[str, object]) -> dict[str, object]:
+    """Return those fields that an error may have, cut to size."""
     names = (name for name in fields if name.isidentifier() and len(name) <= NAME_CHARS_MAX)
     allowed = (name for name in names if not name.startswith("_") and name not in _RESERVED)
     return {name: _value(fields[name]) for name in islice(allowed, ITEMS_MAX)}
@@ -92,9 +93,9 @@ def _scalar(value: object) -> object:
     if isinstance(value, (list, dict)):
         # It may be nested deeper than `str` can follow.
         return None
-    return _text(str(value), VALUE_CHARS_MAX)
+    return bounded_text(str(value), VALUE_CHARS_MAX)
 
 
-def _text(text: str, chars_max: int) -> str:
+def bounded_text(text: str, chars_max: int) -> str:
     """Cut a text, and replace what UTF-8 cannot encode, as in the name of a file."""
     return text[:chars_max].encode(errors="replace").decode()

@@ -68,12 +68,14 @@ class RequestListener(Generic[Request]):
         *,
         jobs_max: int,
         jobs_each_max: int,
+        is_exempt: Callable[[Request], bool] = lambda request: False,
     ) -> None:
         """Open messages of `kind` as `record`, and answer each with what `work` returns.
 
         :param scope: when it closes, no more requests are taken, and those that are worked on are cancelled
         :param jobs_max: requests that are worked on at once; further ones are refused, counted as `limit`
         :param jobs_each_max: the same for one sender, so that none can keep the others out
+        :param is_exempt: whether a request does not count for these, because `work` has its own limits for it
         """
         self._me = me
         self._trust = trust
@@ -85,6 +87,7 @@ class RequestListener(Generic[Request]):
         self._work = work
         self._jobs_max = jobs_max
         self._jobs_each_max = jobs_each_max
+        self._is_exempt = is_exempt
         #: requests that are worked on, by sender
         self._open: Counter[bytes] = Counter()
         self._scope = scope
@@ -211,18 +214,20 @@ class RequestListener(Generic[Request]):
             self._reply(self._answer(outcome), reply, seal)
             return
 
+        places = 0 if self._is_exempt(request) else 1
+
         async def finish() -> None:
             try:
                 answer = self._answer(await outcome)
             except Exception as error:  # noqa: BLE001 - as above
                 answer = self._refusal(sender, error)
             finally:
-                self._open[sender.tag] -= 1
+                self._open[sender.tag] -= places
                 if not self._open[sender.tag]:
                     del self._open[sender.tag]
             self._reply(answer, reply, seal)
 
-        self._open[sender.tag] += 1
+        self._open[sender.tag] += places
         self._scope.isolate("answering a request", finish())
 
     def _answer(self, outcome: WriteOutcome | AnswerMessage) -> AnswerMessage:

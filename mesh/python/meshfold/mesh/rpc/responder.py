@@ -70,7 +70,12 @@ class Responder:
             self._work,
             jobs_max=QUERIES_MAX,
             jobs_each_max=QUERIES_EACH_MAX,
+            is_exempt=self._has_own_limits,
         )
+
+    def _has_own_limits(self, query: Query) -> bool:
+        served = self._served.get(query.command)
+        return served is not None and served.call.has_own_limits
 
     def serve(
         self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]

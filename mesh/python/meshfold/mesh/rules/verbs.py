@@ -17,6 +17,7 @@ from meshfold.security.capability import Capability, check_pattern
 
 __all__ = (
     "ADMIN",
+    "CALLS",
     "READING",
     "SELF",
     "VERBS",
@@ -42,6 +43,8 @@ ADMIN: Final = Capability(
 EVENTS: Final = "read.logical"
 REQUESTS: Final = "write.logical"
 SHADOWS: Final = "write.shadow"
+#: Where the addresses of calls begin.
+CALLS: Final = "query.logical"
 _WORK: Final = "state.internal.work"
 _ELECTIONS: Final = "state.internal.elections"
 #: Ends the address that stands for the keys of an owner in the control log. They go with all its routes.
@@ -51,8 +54,8 @@ _OWNING: Final = Action.OWN | READING
 _ON_ROUTES: Final[dict[Verb, tuple[tuple[Action, str], ...]]] = {
     "publishes": ((_OWNING, EVENTS),),
     "reads": ((READING, EVENTS), (READING, SHADOWS)),
-    "calls": ((Action.WRITE_REQUEST, REQUESTS),),
-    "serves": ((_OWNING, REQUESTS), (_OWNING, SHADOWS)),
+    "calls": ((Action.WRITE_REQUEST, REQUESTS), (Action.WRITE_REQUEST, CALLS)),
+    "serves": ((_OWNING, REQUESTS), (_OWNING, SHADOWS), (Action.OWN, CALLS)),
 }
 _ROUTE_FIX: Final = "write OWNER/FAMILY/STREAM; * stands for one part, and a final > for the rest"
 
@@ -127,7 +130,7 @@ def _full_pattern(text: str) -> str:
 def spell(pattern: str) -> str:
     """Return a pattern or an address as users write it, if they can."""
     tokens = pattern.split(".")
-    if ".".join(tokens[:2]) in (EVENTS, REQUESTS, SHADOWS):
+    if ".".join(tokens[:2]) in (EVENTS, REQUESTS, SHADOWS, CALLS):
         return "/".join(tokens[2:5])
     if pattern.startswith("state.internal.") and pattern.endswith(_APP_KEYS):
         return f"{tokens[2]}/>"
@@ -153,7 +156,7 @@ def _line_for(action: Action, pattern: str, election: str) -> str:
         return f'{verb} = ["{"*" if work == ">" else unescape_token(work)}"]'
     route = spell(pattern) or "OWNER/FAMILY/STREAM"
     if action is Action.OWN:
-        verb = "serves" if pattern.startswith((REQUESTS, SHADOWS)) else "publishes"
+        verb = "serves" if pattern.startswith((REQUESTS, SHADOWS, CALLS)) else "publishes"
         return f'{verb} = ["{route}"]'
     if action is Action.WRITE_REQUEST:
         return f'calls = ["{route}"]'

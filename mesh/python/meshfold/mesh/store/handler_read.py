@@ -54,6 +54,7 @@ class HandlerRead(CursorRead):
     ) -> None:
         super().__init__(me, records, scope, log, source, committer, route, options)
         self._me = me
+        self._recorder = records.recorder
         self._trust = trust
         self._spec = spec
         self._tally: Counter[str] = Counter()
@@ -69,7 +70,7 @@ class HandlerRead(CursorRead):
         what = f"the handler {self._spec.name} of {self.route.text}"
         retry = self._spec.retry or FOR_EVER
         self._calls = HandlerCalls[_Ticket](
-            self._graph, self._calls_scope, self._spec, retry, self, what, self._tally
+            self._graph, self._recorder, self._calls_scope, self._spec, retry, self, what, self._tally
         )
 
     async def _begin(self) -> None:

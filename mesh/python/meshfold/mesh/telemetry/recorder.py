@@ -126,6 +126,15 @@ class Recorder:
         else:
             self._failed += len(records)
 
+    @property
+    def is_on(self) -> bool:
+        """Whether it records."""
+        return self._thread is not None
+
+    def add(self, record: SpanRecord) -> None:
+        """Record a span that the engine did not make."""
+        self._buffer.add(record)
+
     def denied(self, action: str, route: str, principal: str, error: str = "grant_denied") -> None:
         """Record that an action was denied to a principal. Beyond `DENIALS_PER_S` it is only counted."""
         self._refused("denied", action, route, principal, error)

@@ -7,6 +7,9 @@
 | bridge | `send ROUTE` | CLIENT | the event's span here |
 | broker | `forward ROUTE` | SERVER | the `send` span, or that of the server before |
 | process | `process ROUTE` | CONSUMER | the event's span where it was made |
+| handle | `handle ROUTE` | CONSUMER | the event's span where it was made |
+| call | `call NAME` | CLIENT | the application's active span |
+| serve | `serve NAME` | SERVER | the `call` span |
 | denied | `deny ACTION` | INTERNAL, error | none |
 | rejected | `reject frame` | INTERNAL, error | none |
 
@@ -69,6 +72,10 @@ def describe(record: SpanRecord, extra: SpanAttributes) -> SpanView:
     name = f"{_operator(record)} {record.route}"
     if record.kind in ("denied", "rejected"):
         return _refusal(record)
+    if record.kind in ("call", "serve"):
+        return _call(record)
+    if record.kind == "handle":
+        return _handling(record)
     if record.kind == "broker":
         return SpanView(f"forward {record.route}", "SERVER", attributes, record.error, record.operator)
     if record.kind in _KINDS:
@@ -96,6 +103,23 @@ def describe(record: SpanRecord, extra: SpanAttributes) -> SpanView:
     if record.inputs > 1:
         attributes["meshfold.inputs"] = record.inputs
     return SpanView(name, kind, attributes, record.error)
+
+
+def _call(record: SpanRecord) -> SpanView:
+    """The record has the name of the call in `operator`."""
+    attributes: dict[str, Value] = {"rpc.system": "meshfold", "rpc.method": record.operator or ""}
+    kind = "CLIENT" if record.kind == "call" else "SERVER"
+    return SpanView(f"{record.kind} {record.operator}", kind, attributes, record.error)
+
+
+def _handling(record: SpanRecord) -> SpanView:
+    """The record has the name of the handler in `operator`."""
+    attributes: dict[str, Value] = {
+        "meshfold.event.id": record.event,
+        "meshfold.route": record.route,
+        "meshfold.handler": record.operator or "",
+    }
+    return SpanView(f"handle {record.route}", "CONSUMER", attributes, record.error)
 
 
 def _refusal(record: SpanRecord) -> SpanView:

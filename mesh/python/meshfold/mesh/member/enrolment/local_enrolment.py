@@ -1,7 +1,8 @@
 """Local enrolment: a process that can read a mesh's authority becomes a member under a name of its choice.
 
 The name decides the first grant. `outsider` gets none. Any other name owns the routes whose owner token is that name. In an open
-mesh it may also read everything and lead every election. `operator` may administer everything. A name that begins with `link-` only
+mesh it may also read everything, make and serve every call, and lead every election.
+`operator` may administer everything. A name that begins with `link-` only
 owns its routes. Reserved names are refused. The rules add further grants.
 """
 
@@ -31,7 +32,7 @@ from meshfold.mesh.member.enrolment.restart_state import RestartState
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.rules.reserved_names import RESERVED_NAMES, refuse_reserved_name
-from meshfold.mesh.rules.verbs import ADMIN, READING
+from meshfold.mesh.rules.verbs import ADMIN, CALLS, READING
 from meshfold.mesh.transport import Login
 from meshfold.security import Capability, Grant, Identity, NodeKeys, Trust
 
@@ -216,7 +217,8 @@ def capabilities_for(name: str, *, is_open: bool, operator: bool = False) -> tup
     if operator:
         return (ADMIN, *ownership_of(name))
     if is_open:
-        return (Capability(READING | Action.LEAD, ">"), *ownership_of(name))
+        all_calls = Capability(Action.WRITE_REQUEST | Action.OWN, f"{CALLS}.>")
+        return (Capability(READING | Action.LEAD, ">"), all_calls, *ownership_of(name))
     # Its events, and its keys in the control log.
     own = (f"{start}.{escape_token(name)}.>" for start in ("read.logical", "state.internal"))
     return (*(Capability(READING, pattern) for pattern in own), *ownership_of(name))

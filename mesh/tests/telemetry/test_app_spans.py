@@ -1,0 +1,73 @@
+"""A request, its call, a handler and its retry are one trace."""
+
+from __future__ import annotations
+
+import meshfold as mf
+import pytest
+from meshfold.mesh.telemetry import TelemetrySettings
+from node_parts import parts_of
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from waiting import until
+
+ORDERS = mf.route("shop/sales/orders", int, keep="1d")
+QUOTE = mf.call("office/sales/quote", int, int)
+
+pytestmark = pytest.mark.simulated
+
+
+async def place_an_order(mesh: mf.LocalMesh, tracer: trace.Tracer, settings: TelemetrySettings) -> list[str]:
+    """Return the kinds of the spans that `office` has recorded in the trace of the request."""
+    assert mesh.context is not None
+    office = mf.Node("office", mesh.context, telemetry=settings)
+    attempts: list[int] = []
+
+    @office.serve(QUOTE)
+    async def price(count: int) -> int:
+        return 10 * count
+
+    @office.on(ORDERS)
+    def save(count: int) -> None:
+        with tracer.start_as_current_span("insert"):
+            attempts.append(count)
+        if len(attempts) == 1:
+            raise ConnectionError("the database is down")
+
+    async with mesh.node("hub"), mesh.node("shop") as shop, office:
+        with tracer.start_as_current_span("POST /orders") as request:
+            await shop.publish(ORDERS, await shop.call(QUOTE, 1))
+        await until(lambda: save.counters["handled"])
+        trace_id = request.get_span_context().trace_id.to_bytes(16)
+        return [span.kind for span in parts_of(office).records.recorder.kept() if span.trace == trace_id]
+
+
+@pytest.mark.parametrize("recorder", ["application", "node"])
+async def test_a_request_its_call_a_handler_and_its_retry_are_one_trace(
+    mesh: mf.LocalMesh, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest, recorder: str
+) -> None:
+    request.getfixturevalue("simulated_mesh").allow_failures("the database is down")
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider if recorder == "application" else None)
+    settings = TelemetrySettings(on=recorder == "node")
+    kinds = await place_an_order(mesh, provider.get_tracer("shop"), settings)
+    spans = exporter.get_finished_spans()
+    assert len({span.context.trace_id for span in spans}) == 1
+    if recorder == "node":
+        assert kinds == ["serve", "handle", "handle"]
+        return
+    names = {span.context.span_id: span.name for span in spans}
+    assert [
+        (span.name, span.parent and names.get(span.parent.span_id), span.status.is_ok) for span in spans
+    ] == [
+        ("serve office/sales/quote", "call office/sales/quote", True),
+        ("call office/sales/quote", "POST /orders", True),
+        ("POST /orders", None, True),
+        ("insert", "handle shop/sales/orders", True),
+        ("handle shop/sales/orders", None, False),
+        ("insert", "handle shop/sales/orders", True),
+        ("handle shop/sales/orders", None, True),
+    ]
