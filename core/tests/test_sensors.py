@@ -112,7 +112,7 @@ def test_health_waits_is_ok_goes_stale_and_recovers() -> None:
     graph = Graph(clock=clock)
     seen: list[str] = []
     graph.observe(health, lambda event: seen.append(event.value))
-    watchdog = SensorHealthWatchdog(graph, health, stale_after_s=2.0, clock=clock)
+    watchdog = SensorHealthWatchdog(graph, health, stale_after=2.0, clock=clock)
     source = ReactiveSensorSource(graph, temperature, health=watchdog)
     assert watchdog.check() == "waiting"
     source.emit(1.0)
@@ -128,7 +128,7 @@ def test_health_waits_is_ok_goes_stale_and_recovers() -> None:
 @pytest.mark.covers("M125")
 def test_a_sensor_that_never_spoke_becomes_stale_and_a_wall_clock_jump_changes_nothing() -> None:
     clock = ManualClock()
-    watchdog = SensorHealthWatchdog(Graph(clock=clock), health, stale_after_s=2.0, clock=clock)
+    watchdog = SensorHealthWatchdog(Graph(clock=clock), health, stale_after=2.0, clock=clock)
     clock.set_wall(10**18)
     assert watchdog.check() == "waiting"
     clock.advance(2.0)

@@ -10,7 +10,7 @@ import re
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from numbers import Integral, Real
-from typing import Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from meshfold.core.errors import WiringError
 
@@ -29,6 +29,11 @@ __all__ = (
 EventDuration: TypeAlias = timedelta | str
 #: The same, or a number of seconds.
 Duration: TypeAlias = timedelta | str | float
+if TYPE_CHECKING:
+    #: A `Duration` in a struct that is also read from files. msgspec allows only one type of text in a union.
+    DurationField: TypeAlias = Duration
+else:
+    DurationField = str | float
 #: A `datetime` with a time zone, or int ns since 1970 UTC.
 Instant: TypeAlias = datetime | int
 
@@ -74,6 +79,22 @@ def to_seconds(duration: Duration, name: str) -> float:
     if (ns := _exact_ns(duration)) is None:
         raise _refusal(duration, name, 'use a text such as "5s", a timedelta, or a number of seconds')
     return ns / 1e9
+
+
+def as_text(duration: Duration, name: str) -> str:
+    """Return a duration as a text. A text is not checked."""
+    return (
+        duration
+        if isinstance(duration, str)
+        else f"{to_seconds(duration, name):.9f}".rstrip("0").rstrip(".") + "s"
+    )
+
+
+def fields_to_seconds(options: object, *names: str) -> None:
+    """Turn the durations in a frozen dataclass into seconds, so that equal options compare equal. None stays."""
+    for name in names:
+        if (duration := getattr(options, name)) is not None:
+            object.__setattr__(options, name, to_seconds(duration, name))
 
 
 def positive_ns(duration: Duration, name: str) -> int:

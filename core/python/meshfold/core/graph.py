@@ -21,6 +21,7 @@ from meshfold.core.flow.settings import FlowSettings
 from meshfold.core.kernel.kernel import Kernel
 from meshfold.core.kernel.part import Part
 from meshfold.core.model.ids import parse_event_id
+from meshfold.core.model.policy import OverflowRule
 from meshfold.core.model.route import require_same_schema
 from meshfold.core.operators.pipeline import Pipeline
 
@@ -253,7 +254,7 @@ class Graph(Kernel):
         capacity: int = 1,
         demand: Route[Any] | None = None,
         immediate: bool = False,
-        overflow: str = "latest",
+        overflow: OverflowRule = "latest",
         upstream: Route[int] | None = None,
         rejected: Route[T] | None = None,
         replay_latest: bool = True,

@@ -54,7 +54,7 @@ class ActorOptions(TypedDict, total=False):
     run: Run | None
     workers: int
     parallel: int
-    deadline: float | None
+    deadline: Duration | None
     on_failure: Policy | None
     on: str | None
     types: Mapping[str, Any] | None
@@ -246,7 +246,7 @@ class Network(Closing):
             (the default for coroutines): elsewhere, with a queue at each input
         :param workers: the number of threads or processes. Emitted values keep the order of the inputs
         :param parallel: how many ticks run at once in a loop. Emitted values keep the order of the inputs
-        :param deadline: seconds after which a tick has failed, including waits for credit. Its process is killed, its task
+        :param deadline: the time after which a tick has failed, including waits for credit. Its process is killed, its task
             cancelled, or its thread abandoned
         :param on_failure: what happens after a tick has failed. For a subgraph: for its actors that have no policy
         :param on: the node that runs it, if the network has a placement
@@ -662,6 +662,8 @@ class Network(Closing):
         for option, kind in (("config", Mapping), ("types", Mapping), ("on", str), ("use", str)):
             if option in given:
                 check_type(option, given[option], kind)
+        if "deadline" in given:
+            given["deadline"] = to_seconds(given["deadline"], "deadline")
         if isinstance(actor, NetworkTemplate):
             given.setdefault("use", actor.use)
             given["config"] = {**actor.config, **given.get("config", {})}

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.durations import Duration, to_seconds
+from meshfold.core.errors import WiringError
 
 if TYPE_CHECKING:
     import asyncio
@@ -133,6 +134,16 @@ class Readable(Closing, Generic[T]):
         if not item:
             raise StopAsyncIteration
         return item[0]
+
+    def __iter__(self) -> Iterator[T]:
+        """Iterate as `blocking()` does. Raises `WiringError` in an event loop, which it would block."""
+        import asyncio
+
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return self.blocking()
+        raise WiringError("`for` would block the event loop", fix="write `async for`", item="stream")
 
     def blocking(self, timeout: Duration | None = None) -> Iterator[T]:
         """Return a blocking iterator, for code without asyncio.

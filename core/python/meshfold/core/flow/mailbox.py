@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Self, TypeVar, U
 from meshfold._native import EdgeCounters, MailboxBase, attach_mailbox, detach, set_note
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Wake
-from meshfold.core.durations import Duration, to_seconds
+from meshfold.core.durations import Duration, fields_to_seconds, to_seconds
 from meshfold.core.errors import LeaseExpired, WiringError
 from meshfold.core.flow.credit import credit_of_edges
 from meshfold.core.flow.notes import FlowNote, notes_of
@@ -26,7 +26,7 @@ from meshfold.core.model.address import escape_token
 from meshfold.core.model.arguments import check_capacity, check_choice
 from meshfold.core.model.event import Event
 from meshfold.core.model.failure_policy import Retry, plain_retry
-from meshfold.core.model.policy import FlowPolicy, overflow_rule
+from meshfold.core.model.policy import FlowPolicy, OverflowRule, overflow_rule
 from meshfold.core.model.registry import Overflow
 from meshfold.core.model.route import Route, route
 from meshfold.core.schema import Schema
@@ -74,7 +74,7 @@ _AT_ONCE = Retry(4, backoff=0.0)
 
 @dataclass(frozen=True, slots=True)
 class MailboxDescriptor:
-    """The settings of a mailbox. Times are in seconds.
+    """The settings of a mailbox.
 
     :param capacity: the number of entries that wait or are not yet acknowledged
     :param max_bytes: the number of payload bytes of these entries. A larger single event is refused with TooLarge
@@ -102,16 +102,17 @@ class MailboxDescriptor:
     capacity: int = 128
     delivery_mode: DeliveryMode = "mpsc_serial"
     ordering_policy: OrderingPolicy = "fifo"
-    overflow_policy: str = Overflow.BLOCK
+    overflow_policy: OverflowRule = Overflow.BLOCK
     max_bytes: int | None = None
-    ttl: float | None = None
-    lease: float = 30.0
+    ttl: Duration | None = None
+    lease: Duration = 30.0
     retry: Retry | None = None
-    block_timeout: float | None = None
+    block_timeout: Duration | None = None
     weights: Mapping[str, int] = field(default_factory=dict[str, int])
     spill: PathLike[str] | str | None = None
 
     def __post_init__(self) -> None:
+        fields_to_seconds(self, "ttl", "lease", "block_timeout")
         check_choice("delivery_mode", self.delivery_mode, get_args(DeliveryMode))
         check_choice("ordering_policy", self.ordering_policy, get_args(OrderingPolicy))
         check_capacity(self.capacity, "mailbox")
@@ -141,14 +142,14 @@ class MailboxDescriptor:
                 "ordering": self.ordering_policy,
                 "overflow": Overflow.LATEST if latest else self.overflow_policy,
                 "spills": self.spill is not None,
-                "ttl_ns": int((self.ttl or 0) * 1e9),
-                "lease_ns": int(self.lease * 1e9),
+                "ttl_ns": int(to_seconds(self.ttl or 0, "ttl") * 1e9),
+                "lease_ns": int(to_seconds(self.lease, "lease") * 1e9),
                 "attempts_max": retry.times + 1,
-                "backoff_ns": int(retry.backoff * 1e9),
+                "backoff_ns": int(to_seconds(retry.backoff, "backoff") * 1e9),
                 "backoff_factor": retry.factor,
-                "backoff_max_ns": int(retry.backoff_max * 1e9),
+                "backoff_max_ns": int(to_seconds(retry.backoff_max, "backoff_max") * 1e9),
                 "pauses_by_key": pauses_by_key or self.ordering_policy == "unordered",
-                "block_ns": int((self.block_timeout or 0) * 1e9),
+                "block_ns": int(to_seconds(self.block_timeout or 0, "block_timeout") * 1e9),
                 "weights": dict(self.weights),
             }
         )

@@ -35,6 +35,7 @@ from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Wake
 from meshfold.core.concurrency.sources import Observable, values_of
+from meshfold.core.durations import Instant
 from meshfold.core.errors import WouldBlock
 from meshfold.core.kernel.alarm import advance_if_alive, start_alarm
 from meshfold.core.kernel.columns import COLUMN_EVENTS_MAX, check_columnar
@@ -46,7 +47,7 @@ from meshfold.core.kernel.stream import Stream
 from meshfold.core.model.arguments import check_capacity
 from meshfold.core.model.clocks import SystemClock
 from meshfold.core.model.event import Event, EventsByKey
-from meshfold.core.model.policy import overflow_rule
+from meshfold.core.model.policy import OverflowRule, overflow_rule
 from meshfold.core.model.problems import Problems
 from meshfold.core.model.registry import Overflow
 from meshfold.core.model.route import Route
@@ -127,7 +128,7 @@ class Kernel(GraphBase, Closing):
         r: Route[T],
         values: Iterable[T] | Any,
         *,
-        times: Sequence[int] | Any | None = None,
+        times: Sequence[Instant] | Any | None = None,
         keys: Sequence[str] | None = None,
     ) -> SeqRange:
         """Publish values in order and return their numbers. Faster than `publish` in a loop.
@@ -140,7 +141,7 @@ class Kernel(GraphBase, Closing):
 
 
         :param values: a list, or a buffer (array, NumPy) of doubles or 64-bit integers
-        :param times: device times in ns, one for each value
+        :param times: device times, as `datetime` or in ns, one for each value
         :param keys: partition keys, one for each value
         :raises EncodeError: if a value does not fit the schema; nothing was published
         :raises ValueError: if the number of times or keys differs from the number of values
@@ -224,7 +225,7 @@ class Kernel(GraphBase, Closing):
         *,
         replay_latest: bool = True,
         capacity: int | None = None,
-        overflow: str | None = None,
+        overflow: OverflowRule | None = None,
         batch: bool = False,
         columns: bool = False,
     ) -> Subscription:
@@ -279,7 +280,7 @@ class Kernel(GraphBase, Closing):
         name: str,
         kind: Literal["observer", "stream"],
         capacity: int,
-        overflow: str | None,
+        overflow: OverflowRule | None,
         replay_latest: bool,
         wake: Callable[[], object],
     ) -> tuple[Queue, EdgeQueueNote]:
@@ -316,7 +317,7 @@ class Kernel(GraphBase, Closing):
         *,
         replay_latest: bool = True,
         capacity: int = QUEUE_EVENTS,
-        overflow: str | None = None,
+        overflow: OverflowRule | None = None,
     ) -> Stream[T]:
         """Return a stream of the events of a route, for `async for` or for `for event in stream.blocking(timeout)`.
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice
-from meshfold.core.model.registry import CONTRACTS, Taint
+from meshfold.core.model.registry import CONTRACTS, Contract, Taint
 
 if TYPE_CHECKING:
     from meshfold.core.model.route import Route
@@ -88,7 +88,7 @@ class Link:
         """Return the delivery contracts that the link can fulfil."""
         return tuple(contract for contract in CONTRACTS if not self.lacks(contract))
 
-    def lacks(self, contract: str) -> list[str]:
+    def lacks(self, contract: Contract) -> list[str]:
         """Return the capabilities that the link lacks for a contract.
 
         :raises WiringError: for an unknown contract
@@ -100,7 +100,7 @@ class Link:
         """Return the taints of all events that the link carries."""
         return tuple(taint for name, taint in _MARKS.items() if not getattr(self.capabilities, name))
 
-    def require(self, contract: str, r: Route[Any]) -> None:
+    def require(self, contract: Contract, r: Route[Any]) -> None:
         """Check that the link can carry a route with its contract, secrecy and layer.
 
         :raises WiringError: naming the missing capabilities

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 
 from meshfold.core.errors import TooLarge, WiringError
 
-__all__ = ("check_capacity", "check_choice", "check_size", "suggestion")
+__all__ = ("check_capacity", "check_choice", "check_size", "choices_text", "suggestion")
 
 
 def suggestion(name: object, known: Iterable[str]) -> str:
@@ -16,10 +16,17 @@ def suggestion(name: object, known: Iterable[str]) -> str:
     return f"did you mean {near[0]}?" if near else f"use one of {', '.join(names[:10])}"
 
 
+def choices_text(name: object, choices: Collection[str]) -> str:
+    """Return all of a few choices, after the nearest one if there is one."""
+    listed = f"use one of {', '.join(choices)}"
+    nearest = suggestion(name, map(str, choices))
+    return f"{nearest} Otherwise {listed}" if nearest.endswith("?") else listed
+
+
 def check_choice(name: str, value: object, choices: Collection[str]) -> None:
     """Raise WiringError unless `value`, the argument called `name`, is one of `choices`."""
     if value not in choices:
-        raise WiringError(f"unknown {name} {value!r:.80}", fix=f"use one of {', '.join(choices)}", item=name)
+        raise WiringError(f"unknown {name} {value!r:.80}", fix=choices_text(value, choices), item=name)
 
 
 def check_capacity(capacity: int, of: str = "queue") -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 
-from meshfold.core.durations import Duration, to_seconds
+from meshfold.core.durations import Duration, Instant, instant_ns, to_seconds
 
 __all__ = ("ManualClock", "SystemClock")
 
@@ -28,8 +28,9 @@ class SystemClock:
         """Return only the wall clock's time, in ns since 1970 UTC. Faster than `now`."""
         return time.time_ns()
 
-    def sleep(self, seconds: float) -> None:
+    def sleep(self, seconds: Duration) -> None:
         """Sleep for `seconds`. Returns at once for zero or less."""
+        seconds = to_seconds(seconds, "seconds")
         time.sleep(max(0.0, seconds))
 
 
@@ -42,12 +43,12 @@ class ManualClock:
     (1500000000, 1500000000)
 
 
-    :param wall_ns: the start of the wall clock, in ns since 1970 UTC
+    :param wall_ns: the start of the wall clock: a `datetime`, or ns since 1970 UTC
     """
 
-    def __init__(self, wall_ns: int = 0) -> None:
+    def __init__(self, wall_ns: Instant = 0) -> None:
         self._lock = threading.Lock()
-        self._wall_ns = wall_ns
+        self._wall_ns = instant_ns(wall_ns, "wall_ns")
         self._mono_ns = 0
 
     def now(self) -> tuple[int, int]:
@@ -69,11 +70,12 @@ class ManualClock:
             self._wall_ns += round(seconds * 1e9)
             self._mono_ns += round(seconds * 1e9)
 
-    def set_wall(self, wall_ns: int) -> None:
+    def set_wall(self, wall_ns: Instant) -> None:
         """Set the wall clock, forward or back, as an administrator or NTP would. The monotonic clock does not change."""
         with self._lock:
-            self._wall_ns = wall_ns
+            self._wall_ns = instant_ns(wall_ns, "wall_ns")
 
-    def sleep(self, seconds: float) -> None:
+    def sleep(self, seconds: Duration) -> None:
         """Advance both clocks by `seconds` and return at once. Does nothing for zero or less."""
+        seconds = to_seconds(seconds, "seconds")
         self.advance(max(0.0, seconds))

@@ -9,6 +9,7 @@ from typing import Protocol, TypeAlias, TypeVar
 
 import msgspec
 from meshfold.core.concurrency.async_functions import require_plain
+from meshfold.core.durations import DurationField, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.clocks import SystemClock
 
@@ -37,6 +38,10 @@ class Sleeping(Protocol):
 
 
 class _Policy(msgspec.Struct, frozen=True, tag_field="kind", forbid_unknown_fields=True, omit_defaults=True):
+    def _to_seconds(self, *names: str) -> None:
+        for name in names:
+            msgspec.structs.force_setattr(self, name, to_seconds(getattr(self, name), name))
+
     def _at_least(self, **lowest: float) -> None:
         for name, least in lowest.items():
             if not least <= getattr(self, name) < 1e9:
@@ -79,28 +84,31 @@ class Retry(_Policy, frozen=True, tag="retry"):
     repeat a tick, the results of its later ticks wait too, so the order stays.
 
     :param times: how often it is repeated after the first attempt
-    :param backoff: the first pause, in seconds
+    :param backoff: the first pause
     :param factor: each pause is this much longer than the one before
-    :param backoff_max: the longest pause, in seconds
+    :param backoff_max: the longest pause
     :param then: what an actor does when the last attempt has failed, too. The others refuse it
     :raises WiringError: if `factor` is below 1, or `times` or a pause is negative
     """
 
     times: int = 3
-    backoff: float = 0.1
+    backoff: DurationField = 0.1
     factor: float = 2.0
-    backoff_max: float = 60.0
+    backoff_max: DurationField = 60.0
     then: Policy = DeadLetter()
 
     def __post_init__(self) -> None:
+        self._to_seconds("backoff", "backoff_max")
         self._at_least(times=0, backoff=0, factor=1, backoff_max=0)
 
     def pause(self, attempt: int) -> float:
         """Return the seconds to wait after a failed attempt. Attempts count from 1."""
+        first = to_seconds(self.backoff, "backoff")
+        longest = to_seconds(self.backoff_max, "backoff_max")
         try:
-            return min(self.backoff * float(self.factor) ** (attempt - 1), self.backoff_max)
+            return min(first * float(self.factor) ** (attempt - 1), longest)
         except OverflowError:
-            return self.backoff_max if self.backoff else 0.0
+            return longest if first else 0.0
 
     def call(self, work: Callable[[], T], clock: Sleeping | None = None) -> T:
         """Call `work` until it succeeds, and return its result. The thread sleeps between the attempts.
@@ -135,16 +143,17 @@ class Restart(_Policy, frozen=True, tag="restart"):
     An actor that was added as a class gets a new instance, and one that runs in a process gets a new process. A native
     template only repeats the tick.
 
-    :param times: the most restarts in `within` seconds
+    :param times: the most restarts during `within`
     :param then: what happens instead of one more
     :raises WiringError: if `times` is below 1, or `within` is below 1 ms
     """
 
     times: int = 3
-    within: float = 60.0
+    within: DurationField = 60.0
     then: Policy = Stop()
 
     def __post_init__(self) -> None:
+        self._to_seconds("within")
         self._at_least(times=1, within=0.001)
 
 
@@ -200,7 +209,7 @@ class Escalation:
 
     def _may_restart(self, position: int, policy: Restart, now: int) -> bool:
         times = self._restarts.setdefault(position, deque())
-        while times and now - times[0] >= policy.within * 1e9:
+        while times and now - times[0] >= to_seconds(policy.within, "within") * 1e9:
             times.popleft()
         if len(times) >= policy.times:
             return False

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from functools import lru_cache
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeAlias
 
 from meshfold.core.errors import WiringError
-from meshfold.core.model.arguments import check_choice
+from meshfold.core.model.arguments import check_choice, choices_text
 from meshfold.core.model.registry import Overflow
 from meshfold.core.model.route import Route
 
@@ -22,10 +22,14 @@ __all__ = (
     "CREDIT_CLASSES",
     "CreditClass",
     "FlowPolicy",
+    "OverflowRule",
     "builtin_policy",
     "overflow_rule",
     "resolve",
 )
+
+#: What a full queue does with one more event: a member of `Overflow`, or its text.
+OverflowRule: TypeAlias = Overflow | Literal["block", "drop_oldest", "drop_newest", "latest", "reject"]
 
 BACKPRESSURE: Final = ("propagate", "isolate")
 BOUNDARIES: Final = ("inline", "queued")
@@ -74,11 +78,11 @@ class FlowPolicy:
     :raises WiringError: for a value that this module does not list
     """
 
-    backpressure: str | None = None
-    credit_class: str | None = None
+    backpressure: Literal["propagate", "isolate"] | None = None
+    credit_class: Literal["default", "control", "bulk_payload", "debug"] | None = None
     mailbox: str | None = None
-    async_boundary: str | None = None
-    overflow: str | None = None
+    async_boundary: Literal["inline", "queued"] | None = None
+    overflow: OverflowRule | None = None
 
     def __post_init__(self) -> None:
         for name, known in _VALUES.items():
@@ -96,14 +100,14 @@ def overflow_rule(name: str, allowed: Iterable[Overflow] = tuple(Overflow)) -> O
     names = [*allowed]
     if name not in names:
         raise WiringError(
-            f"unknown overflow rule {str(name)!r}", fix=f"use one of {', '.join(names)}", item="overflow"
+            f"unknown overflow rule {str(name)!r}", fix=choices_text(name, names), item="overflow"
         )
     return Overflow(name)
 
 
 def builtin_policy(r: Route[Any]) -> FlowPolicy:
     """Return the default policy: bulk routes get the bulk window, write routes the control lane, debug routes the debug lane."""
-    credit = "default"
+    credit: Any = "default"
     if r.addr.layer == "bulk":
         credit = "bulk_payload"
     elif r.addr.plane == "write":
@@ -114,7 +118,7 @@ def builtin_policy(r: Route[Any]) -> FlowPolicy:
 
 
 @lru_cache
-def _builtin(credit: str) -> FlowPolicy:
+def _builtin(credit: Any) -> FlowPolicy:
     return FlowPolicy("propagate", credit, "none", "inline", "reject")
 
 

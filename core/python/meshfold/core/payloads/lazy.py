@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack,
 
 from meshfold._native import publish_reference, wall_ns
 from meshfold.core.concurrency.async_functions import require_plain
+from meshfold.core.durations import Duration, fields_to_seconds, to_seconds
 from meshfold.core.errors import PayloadDamaged, PayloadGone, WiringError, WouldBlock
 from meshfold.core.model.arguments import check_choice, check_size
 from meshfold.core.model.event import Event
@@ -79,9 +80,10 @@ class PayloadPolicy:
     opens: int = 4
     open_bytes: int = 256 * 1024 * 1024
     store: Keyspace | None = None
-    timeout: float = 30.0
+    timeout: Duration = 30.0
 
     def __post_init__(self) -> None:
+        fields_to_seconds(self, "timeout")
         check_choice("retention", self.retention, get_args(PayloadRetention))
         if (self.retention == "separate_store") != (self.store is not None):
             raise WiringError(
@@ -89,7 +91,12 @@ class PayloadPolicy:
                 fix="pass both or neither",
                 item="store",
             )
-        if self.opens < 1 or self.open_bytes < 1 or self.max_bytes < 0 or not self.timeout > 0:
+        if (
+            self.opens < 1
+            or self.open_bytes < 1
+            or self.max_bytes < 0
+            or not to_seconds(self.timeout, "timeout") > 0
+        ):
             raise WiringError(
                 "a limit of the payload policy is too small",
                 fix="use at least 1 for opens and open_bytes, at least 0 for max_bytes, and a timeout above 0",

@@ -8,6 +8,7 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, cast
 
+from meshfold.core.durations import to_seconds
 from meshfold.core.errors import PayloadGone, WiringError
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route, require_same_schema
@@ -208,7 +209,9 @@ class Payloads:
                 route=event.route.text,
             )
         plane = self._plane(event.route)
-        cached = plane.cache.verified(event.producer, reference, remote.source(event, plane.policy.timeout))
+        cached = plane.cache.verified(
+            event.producer, reference, remote.source(event, to_seconds(plane.policy.timeout, "timeout"))
+        )
 
         def fetch(number: int) -> bytes:
             # Before the cache, in which this thread might wait for the fetch of another one.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Literal
 
-from meshfold.core.errors import WiringError
+from meshfold.core.durations import Duration, positive_ns
 from meshfold.core.kernel.kernel import Kernel
 from meshfold.core.model.clocks import SystemClock
 from meshfold.core.model.route import Route
@@ -22,20 +22,16 @@ class SensorHealthWatchdog:
     The state is `waiting` before the first sample, `ok`, or `stale`. Call `check` regularly to detect a silent sensor, for
     instance with `ManagedRunLoop(watchdog.check, ...)`. `beat` sets the state to `ok` at once.
 
-    :param stale_after_s: seconds without a sample, by the monotonic clock, after which the sensor is stale
-    :raises WiringError: if `stale_after_s` is not above 0
+    :param stale_after: the time without a sample, by the monotonic clock, after which the sensor is stale
+    :raises WiringError: if `stale_after` is not above 0
     """
 
     def __init__(
-        self, graph: Kernel, route: Route[str], *, stale_after_s: float, clock: Clock | None = None
+        self, graph: Kernel, route: Route[str], *, stale_after: Duration, clock: Clock | None = None
     ) -> None:
-        if not stale_after_s > 0:
-            raise WiringError(
-                f"stale_after_s cannot be {stale_after_s}", fix="use more than 0 s", item="stale_after_s"
-            )
         self._graph = graph
         self._route = route
-        self._limit_ns = round(stale_after_s * 1e9)
+        self._limit_ns = positive_ns(stale_after, "stale_after")
         self._clock = clock or SystemClock()
         self._lock = threading.Lock()
         self._began_ns = self._clock.now()[1]

@@ -8,7 +8,7 @@ from time import monotonic
 from typing import Self
 
 from meshfold.core.concurrency.async_functions import require_plain
-from meshfold.core.errors import WiringError
+from meshfold.core.durations import Duration, positive_ns
 
 __all__ = ("ManagedRunLoop",)
 
@@ -17,7 +17,7 @@ STOP_S = 10.0
 
 
 class ManagedRunLoop:
-    """Calls `step` every `period_s` seconds on its own thread, between `start` and `stop` or inside a `with` block.
+    """Calls `step` once in each `period` on its own thread, between `start` and `stop` or inside a `with` block.
 
     Calls never overlap. If a call takes longer than the period, the missed calls are skipped and counted. If a call raises,
     it is counted, the exception is in `last_error`, and the loop continues.
@@ -25,12 +25,10 @@ class ManagedRunLoop:
     :raises WiringError: if the period is not above 0
     """
 
-    def __init__(self, step: Callable[[], object], period_s: float, *, name: str = "run loop") -> None:
+    def __init__(self, step: Callable[[], object], period: Duration, *, name: str = "run loop") -> None:
         require_plain("a run loop", step)
-        if not period_s > 0:
-            raise WiringError(f"the period cannot be {period_s} s", fix="use more than 0 s", item="period_s")
         self._step = step
-        self._period_s = period_s
+        self._period_s = positive_ns(period, "period") / 1e9
         self._name = name
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from meshfold._native import operators, own, publish_owned
 from meshfold.core.concurrency.async_functions import require_plain
+from meshfold.core.durations import Duration, fields_to_seconds, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.event import Event
 from meshfold.core.model.registry import Taint
@@ -63,9 +64,10 @@ class WriteBinding(Generic[I, O]):
     reconcile: Callable[[O], I] | None = None
     write_ids: bool = True
     fire_and_forget: bool = False
-    report_within: float | None = None
+    report_within: Duration | None = None
 
     def __post_init__(self) -> None:
+        fields_to_seconds(self, "report_within")
         require_plain("a write binding", self.reconcile)
         routes: list[Route[Any]] = [self.request, self.desired, self.reported, self.effective]
         if len({(r.addr.owner, r.addr.family, r.addr.stream) for r in routes}) > 1:
@@ -268,7 +270,7 @@ def install(graph: Kernel, binding: WriteBinding[I, O]) -> Shadow[I, O]:
     config = {
         "write_ids": binding.write_ids,
         "fire_and_forget": binding.fire_and_forget,
-        "report_within": int((binding.report_within or 0) * 1e9),
+        "report_within": int(to_seconds(binding.report_within or 0, "report_within") * 1e9),
     }
     pipe: Pipeline[Any] = Pipeline(graph, binding.reported, label="shadow")
     if binding.reconcile is not None:

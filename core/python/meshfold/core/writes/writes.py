@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 from meshfold._native import declare
 from meshfold.core.concurrency.async_functions import require_plain
-from meshfold.core.durations import Duration, to_seconds
+from meshfold.core.durations import Duration, Instant, instant_ns, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.envelope import Envelope
@@ -151,7 +151,7 @@ class Writes:
         value: T,
         *,
         not_before_epoch: int | None = None,
-        not_before: int | None = None,
+        not_before: Instant | None = None,
         watermark: tuple[Route[int], int] | None = None,
         after_ack: Route[Any] | None = None,
         needs_credit: bool = False,
@@ -164,7 +164,7 @@ class Writes:
         """Publish a value when all guards hold. The scheduler checks them in each epoch.
 
         :param not_before_epoch: the first epoch in which the value may be published
-        :param not_before: the earliest time, in ns of the graph's clock
+        :param not_before: the earliest time, by the graph's clock
         :param watermark: wait until the int on this route has reached this number
         :param after_ack: wait for a new event on this route
         :param needs_credit: wait until the route has room
@@ -182,7 +182,7 @@ class Writes:
             target,
             value,
             not_before_epoch=not_before_epoch or 0,
-            not_before=not_before,
+            not_before=None if not_before is None else instant_ns(not_before, "not_before"),
             watermark=watermark,
             after_ack=after_ack,
             needs_credit=bool(needs_credit),

@@ -7,6 +7,7 @@ import concurrent.futures
 from collections.abc import Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import TransportTimeout, WiringError
 
 __all__ = ("Reply", "is_inside")
@@ -44,13 +45,14 @@ class Reply(Generic[T]):
         assert self._future is not None
         return asyncio.wrap_future(self._future).__await__()
 
-    def result(self, timeout: float | None = None) -> T:
+    def result(self, timeout: Duration | None = None) -> T:
         """Wait for the result without asyncio.
 
-        :param timeout: seconds; None waits without limit
+        :param timeout: how long to wait; None waits without limit
         :raises TransportTimeout: if there is no result in time; the call goes on
         :raises WiringError: if it is called in the node's event loop, which it would block
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if self._future is None:
             raise WiringError(
                 "result() inside the node's event loop would block it", fix="await the reply", item="reply"

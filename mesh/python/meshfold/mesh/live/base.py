@@ -9,6 +9,7 @@ from typing import Any, Literal, TypeVar, get_args
 
 from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.mesh.base.forks import check_process
 from meshfold.mesh.base.reply import Reply
@@ -38,26 +39,27 @@ class Bridge(Supervised, ABC):
     def counters(self) -> dict[str, Any]:
         """Events that were delivered and lost, by reason."""
 
-    def ready(self, timeout: float = 5.0) -> Reply[Bridge]:
+    def ready(self, timeout: Duration = 5.0) -> Reply[Bridge]:
         """Wait until the bridge can move events: `await bridge.ready()`, or `.result()` outside the node's event loop.
 
         A shared route does not wait for a mesh that is away. It takes events, and they wait as its contract says.
 
-        :param timeout: seconds
+        :param timeout: how long to wait
         :raises TransportTimeout: if it is not ready in time
         :raises WiringError: if it was closed
         :raises Exception: the error that made the bridge fail, such as `GrantDenied`
         """
+        timeout = to_seconds(timeout, "timeout")
         return self._reply(self._wait_ready(timeout))
 
-    def reached(self, level: Level, timeout: float | None = 30.0) -> Reply[None]:
+    def reached(self, level: Level, timeout: Duration | None = 30.0) -> Reply[None]:
         """Wait until all events that were published on this durable route before the call have come so far.
 
         An error does not withdraw events: those that were not dropped are stored as soon as that is possible.
 
         :param level: `queued` on this node's disk, `durable` at the broker too, `stored` in the saved position of a named reader,
             `replicated` at another site
-        :param timeout: seconds; None waits without limit
+        :param timeout: how long to wait; None waits without limit
         :raises TransportTimeout: if they have not in time; the message says what they wait for
         :raises StoreUnavailable: if this node's disk or the broker's store is full
         :raises QueueFull: once, if events were dropped before the outbox
@@ -66,6 +68,7 @@ class Bridge(Supervised, ABC):
         :raises ConfigError: if the server has no JetStream
         :raises WiringError: if the level is unknown, or this is not the open bridge of a route that is shared durably
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if level not in LEVELS:
             raise WiringError(f"{level!r} is not a level", fix=f"use {', '.join(LEVELS)}", item="level")
         check_process(self._pid)

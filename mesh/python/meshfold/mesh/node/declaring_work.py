@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from meshfold.consensus import LEASE_S
 from meshfold.core import Route
-from meshfold.core.durations import EventDuration
+from meshfold.core.durations import Duration, EventDuration, to_seconds
 from meshfold.mesh.node.declaring import Declares
 from meshfold.mesh.node.failover import STATE_BYTES
 
@@ -29,7 +29,7 @@ class DeclaresWork(Declares):
     """A base of `Node`."""
 
     def _starter(
-        self, lease_s: float, keep: str, keep_bytes: int | None
+        self, lease_s: float, keep: Duration, keep_bytes: int | None
     ) -> Callable[[Sequence[TaskSpec]], Work]:
         """Return a function that declares a work with these settings."""
         from meshfold.mesh.store.options import ShareOptions
@@ -44,8 +44,8 @@ class DeclaresWork(Declares):
         name: str,
         *,
         outputs: Iterable[Route[Any]] | None = None,
-        lease: float = LEASE_S,
-        keep: str = "7d",
+        lease: Duration = LEASE_S,
+        keep: Duration = "7d",
         keep_bytes: int | None = None,
         state_bytes: int = STATE_BYTES,
         afresh: bool = False,
@@ -58,7 +58,7 @@ class DeclaresWork(Declares):
 
         :param name: `a-z 0-9 . _ / -`, short enough for one part of a route
         :param outputs: the routes to store for other nodes. None: all that operators write, except those of the layer `internal`
-        :param lease: seconds after which another node takes over from one that has failed, from 0.2 to 60
+        :param lease: the time after which another node takes over from one that has failed, from 0.2 to 60
         :param keep: how long the broker keeps outputs that have no `keep` of their own, and `keep_bytes` how many, as for `share`
         :param state_bytes: limit for the state and the outputs of one commit, 1 to 60 MiB. The store holds up to four times as much
         :param afresh: drop the saved state of operators that this version has changed. Otherwise the work fails here, and names them
@@ -66,6 +66,7 @@ class DeclaresWork(Declares):
         :raises WiringError: if the name is invalid or in use here, or the function reads no route or installs a queue
         :raises ConfigError: for a lease out of range
         """
+        lease = to_seconds(lease, "lease")
         from meshfold.mesh.work.operators_task import OperatorWiring, singleton_spec
 
         start = self._starter(lease, keep, keep_bytes)
@@ -81,8 +82,8 @@ class DeclaresWork(Declares):
         by: Key = None,
         partitions: int = 16,
         outputs: Iterable[Route[Any]] | None = None,
-        lease: float = LEASE_S,
-        keep: str = "7d",
+        lease: Duration = LEASE_S,
+        keep: Duration = "7d",
         keep_bytes: int | None = None,
         state_bytes: int = STATE_BYTES,
         afresh: bool = False,
@@ -96,6 +97,7 @@ class DeclaresWork(Declares):
         :param partitions: 1 to 64. To change the number, pass `afresh=True`
         :raises WiringError: also if the function does not read `route`
         """
+        lease = to_seconds(lease, "lease")
         from meshfold.mesh.work.operators_task import OperatorWiring
         from meshfold.mesh.work.shuffle import partitioned_specs
 
@@ -115,8 +117,8 @@ class DeclaresWork(Declares):
         *,
         within: EventDuration | None = None,
         partitions: int = 16,
-        lease: float = LEASE_S,
-        keep: str = "7d",
+        lease: Duration = LEASE_S,
+        keep: Duration = "7d",
         keep_bytes: int | None = None,
         state_bytes: int = STATE_BYTES,
         afresh: bool = False,
@@ -125,6 +127,7 @@ class DeclaresWork(Declares):
 
         :raises WiringError: if no kind of join is correct for the inputs
         """
+        lease = to_seconds(lease, "lease")
         from meshfold.mesh.work.join import MeshJoinPlan
 
         start = self._starter(lease, keep, keep_bytes)
@@ -140,8 +143,8 @@ class DeclaresWork(Declares):
         poison: Route[T] | None = None,
         groups: Iterable[str] | None = None,
         host: bool = True,
-        lease: float = LEASE_S,
-        keep: str = "7d",
+        lease: Duration = LEASE_S,
+        keep: Duration = "7d",
         keep_bytes: int | None = None,
     ) -> WorkQueue[T]:
         """Declare a mailbox for the events of a durable route, with consumers on any node.
@@ -157,6 +160,7 @@ class DeclaresWork(Declares):
         :param host: whether the queue may run on this node. False needs only the grants of `WorkQueue.consumer`
         :raises SchemaMismatch: if `poison` has another schema than `jobs`
         """
+        lease = to_seconds(lease, "lease")
         from meshfold.mesh.work.queues.settings import QueueSettings
 
         settings = QueueSettings.of(name, jobs, descriptor, results, poison, groups)

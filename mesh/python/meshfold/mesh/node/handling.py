@@ -37,7 +37,7 @@ class Handler(Generic[Argument, Result]):
     def __call__(self, argument: Argument, /) -> Result:
         return self._function(argument)
 
-    def ready(self, timeout: float = 5.0) -> Reply[Bridge]:
+    def ready(self, timeout: Duration = 5.0) -> Reply[Bridge]:
         """Wait until the handler gets events. Takes and raises what `Bridge.ready` does."""
         return self._run.ready(timeout)
 

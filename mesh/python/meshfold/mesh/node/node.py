@@ -14,10 +14,11 @@ from meshfold._native import end_in_child
 from meshfold.consensus import Fence, Token
 from meshfold.core import Event, Graph, Route, SystemClock
 from meshfold.core.concurrency.scope import error_text
+from meshfold.core.durations import Duration, Instant, instant_ns, to_seconds
 from meshfold.core.errors import WiringError
-from meshfold.core.model.arguments import check_choice
+from meshfold.core.model.arguments import check_choice, suggestion
 from meshfold.core.model.policy import FlowPolicy
-from meshfold.core.model.registry import CONTRACTS
+from meshfold.core.model.registry import CONTRACTS, Contract
 from meshfold.mesh.base.forks import check_process, register_after_fork
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live import Bridge
@@ -130,7 +131,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         creds: str | Path | None = None,
         state_dir: str | Path | None = None,
         otlp: str | None = None,
-        wait: float | None = None,
+        wait: Duration | None = None,
     ) -> Node:
         """Find the mesh, and return a node of it. Entering the node connects it.
 
@@ -147,10 +148,11 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         :param creds: a creds file, for servers that do not know the JWTs of this mesh
         :param state_dir: folder of a joined node, or of a mesh that `meshfold init` created
         :param otlp: URL of an OTLP/HTTP receiver for traces, such as http://127.0.0.1:4318; None takes `OTEL_*` variables
-        :param wait: seconds that a voter, the operator, or a node that is new in the mesh waits for a server that cannot be reached.
+        :param wait: the time that a voter, the operator, or a node that is new in the mesh waits for a server that cannot be reached.
             None: a voter waits until it can, the others raise `TransportClosed` at once
         :raises ConfigError: if no mesh is found, or a file, variable or option cannot be used
         """
+        wait = None if wait is None else to_seconds(wait, "wait")
         telemetry = (
             None if otlp is None else TelemetrySettings.from_environ(os.environ).with_endpoint(otlp, "otlp")
         )
@@ -215,12 +217,12 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         self,
         r: Route[Any],
         *,
-        contract: str | None = None,
+        contract: Contract | None = None,
         express: bool = False,
         fence: Fence | None = None,
         flow: FlowPolicy | None = None,
-        grace: float | None = None,
-        keep: str | None = None,
+        grace: Duration | None = None,
+        keep: Duration | None = None,
         keep_bytes: int | None = None,
         keep_events: int | None = None,
         outbox_bytes: int | None = None,
@@ -243,7 +245,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         :param keep_events: how many events the broker keeps
         :param outbox_bytes: the space on this node's disk, 256 MiB by default
         :param token: for `latest`: the token of this node's leadership; values with a lower one are then ignored
-        :param grace: seconds for which the route is sent without hearing a voter, if that is to be less than the mesh's grace
+        :param grace: the time for which the route is sent without hearing a voter, if that is to be less than the mesh's grace
             period; at least 15. A reader that was revoked meanwhile can read for that long. Afterwards events wait here
         :raises ConfigError: if `grace` is too short or too long
         :raises GrantDenied: if this node holds no grant with OWN on the route
@@ -252,6 +254,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         :raises WiringError: if an option does not fit the contract, the route takes no requests and has a fence, a bridge does not
             support the flow, or this node has shared 16,384 routes
         """
+        grace = None if grace is None else to_seconds(grace, "grace")
         chosen = contract or r.contract
         self._check_contract(chosen)
         if keep is None and chosen in ("at_least_once", "effectively_once"):
@@ -274,27 +277,28 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
 
         return self._declare(f"the bridge of {r.text}", start)
 
-    def store_payload(self, event: Event[Any], timeout: float = 30.0) -> Reply[None]:
+    def store_payload(self, event: Event[Any], timeout: Duration = 30.0) -> Reply[None]:
         """Copy the file of an event to the broker, encrypted, so that readers can open it while this node is offline.
 
         On return the broker has the event and all chunks. They count towards the route's `keep_bytes`, and expire with its events.
         They are not in the outbox: if the broker loses them, readers need this node until you call this again.
 
         :param event: from `graph.payloads.publish_file` or `forward`, on a route that is shared durably, but not as `latest`
-        :param timeout: seconds without progress
+        :param timeout: the time without progress
         :raises WiringError: for any other event
         :raises TooLarge: if the file is larger than half of `keep_bytes`
         :raises PayloadGone, PayloadDamaged: if the file was removed or changed
         :raises StoreDamaged: if the broker has lost its stream meanwhile; call this again
         :raises MeshfoldError: as `Bridge.reached`
         """
+        timeout = to_seconds(timeout, "timeout")
         return self._reply(self._running().store.routes.store_payload(event, timeout))
 
     def read(
         self,
         r: Route[Any],
         *,
-        contract: str | None = None,
+        contract: Contract | None = None,
         name: str | None = None,
         since: Literal["first", "last"] | int | datetime | None = None,
         site: str | None = None,
@@ -379,11 +383,11 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         r: Route[T],
         value: T,
         *,
-        timeout: float = 5.0,
+        timeout: Duration = 5.0,
         node: str | None = None,
         token: Token | None = None,
         key: str | None = None,
-        time: int | None = None,
+        time: Instant | None = None,
         correlation: str | None = None,
         parents: Iterable[Event[Any] | str] = (),
     ) -> Reply[WriteAnswer[T]]:
@@ -393,10 +397,10 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         route, at most once. Requests of this node for one route are accepted in the order of the calls. The owner runs its
         device in a thread, or in its event loop while the device answers within half a millisecond.
 
-        :param timeout: seconds in all; the owner waits four fifths of them for the device
+        :param timeout: the time in all; the owner waits four fifths of them for the device
         :param node: the owner's name, if several nodes share the route
         :param token: the token of a leadership, if the route is shared with a fence
-        :param key: partition key of the event, as `time` (ns), `correlation` and `parents`
+        :param key: partition key of the event, as `time`, `correlation` and `parents`
         :raises GrantDenied: if this node holds no grant with WRITE_REQUEST on the route
         :raises TransportTimeout: if nobody shares the route; or if no answer came, and it is unknown whether the value was written
         :raises EncodeError, SchemaMismatch: if the value does not fit the schema, here or at the owner
@@ -408,6 +412,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         :raises ConfigError: if several nodes share the route and `node` is not given
         :raises WiringError: if `r` is not a request route, has no fence for the token, or `time` exceeds 64 bits
         """
+        timeout = to_seconds(timeout, "timeout")
         client = self._running().write_client
         return self._reply(
             client.request(
@@ -417,7 +422,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
                 node=node,
                 token=token,
                 key=key,
-                time=time,
+                time=None if time is None else instant_ns(time, "time"),
                 correlation=correlation,
                 parents=parents,
             )
@@ -453,7 +458,8 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
     @staticmethod
     def _check_contract(contract: str) -> None:
         if contract not in CONTRACTS:
-            raise WiringError(f"contract {contract!r} is none of {', '.join(CONTRACTS)}", item=contract)
+            what = f"contract {contract!r} is none of {', '.join(CONTRACTS)}"
+            raise WiringError(what, fix=suggestion(contract, CONTRACTS), item=contract)
 
     @property
     def control_log(self) -> NodeLog:
@@ -477,7 +483,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         /,
         *,
         node: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Reply[AnswerT]: ...
     @overload
     def query(
@@ -486,7 +492,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         /,
         *,
         node: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         **fields: str | int | None,
     ) -> Reply[Any]: ...
     def query(
@@ -496,7 +502,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         /,
         *,
         node: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         **fields: str | int | None,
     ) -> Reply[Any]:
         """Send a request to one node, and return its answer. The calls are declared in `meshfold.mesh.protocol`.
@@ -504,13 +510,14 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         A name may stand for call and request: `status`, which returns a `Report`, or a command of `Graph.query` with its fields.
 
         :param node: its name; without it the voters answer their calls, and this node answers the others
-        :param timeout: seconds for each node that is asked; default: that of the call
+        :param timeout: the time for each node that is asked; default: that of the call
         :raises WiringError: for an unknown name or field
         :raises ConfigError: if there is no such node, or it does not know the call
         :raises TransportTimeout: if the node does not answer
         :raises NoQuorum: if no majority of the voters answers
         :raises MeshfoldError: the error that the node answered with
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if isinstance(call, str):
             from meshfold.mesh.protocol.named_queries import named_query
 
@@ -518,12 +525,13 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         return self._reply(self._query_one(call, request, node, timeout))
 
     def query_all(
-        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: float | None = None
+        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: Duration | None = None
     ) -> Reply[Answers[AnswerT]]:
         """Send a request to all living members and every voter. A node that fails or does not answer is listed as `silent`.
 
-        :param timeout: seconds for each node; default: that of the call
+        :param timeout: the time for each node; default: that of the call
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         return self._reply(self.inspector.ask_all(call, request, timeout))
 
     @property

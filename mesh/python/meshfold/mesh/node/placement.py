@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from meshfold.core import Route
 from meshfold.core.actors.streams.frames import FRAMES
+from meshfold.core.durations import Duration
 from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import CREDIT_CLASSES, FlowPolicy
 from meshfold.core.model.registry import Action
@@ -49,7 +50,7 @@ class NodePlacement:
         *,
         contract: Literal["effectively_once", "at_most_once"] = "effectively_once",
         capacity: int = 4096,
-        keep: str | None = None,
+        keep: Duration | None = None,
         keep_bytes: int | None = None,
     ) -> None:
         if contract not in ("effectively_once", "at_most_once"):

@@ -24,6 +24,7 @@ from meshfold.consensus import (
     check_name,
 )
 from meshfold.consensus.holding import Holding
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import NoQuorum, NotLeader, TransportClosed, TransportTimeout, WiringError
 from meshfold.core.ports import Clock
 from meshfold.mesh.base.reply import Reply
@@ -166,14 +167,14 @@ class Election:
     def _candidate(self, lease_s: float) -> Candidate:
         return Candidate(self._name, self._electorate(), self._clock, lease_s)
 
-    def lead(self, *, lease: float = LEASE_S, barrier: Iterable[Sink] = ()) -> Leading:
+    def lead(self, *, lease: Duration = LEASE_S, barrier: Iterable[Sink] = ()) -> Leading:
         """Lead while a block runs: `async with election.lead() as lease`, or `with`.
 
         Before the block runs, this node has won the election, and the sinks of `barrier` have accepted its token, so a former
         leader can write no more. The lease is given back at the end. If it is lost earlier, an `async` block is cancelled; a
         plain block continues and should check `lease.valid`.
 
-        :param lease: seconds without an answer from the voters after which leadership ends, from 0.2 to 60. Others wait for
+        :param lease: the time without an answer from the voters after which leadership ends, from 0.2 to 60. Others wait for
             this time after this node died, and this node may pause for less than it and go on to lead.
         :param barrier: sinks that must accept the token first, such as a `Fence`
         :raises ConfigError: for a shorter or longer lease
@@ -181,10 +182,11 @@ class Election:
         :raises Fenced: if a sink has seen a higher token
         :raises GrantDenied: if this node holds no grant with LEAD that names the election
         """
+        lease = to_seconds(lease, "lease")
         check_lease(lease)
         return Leading(lambda: self._candidate(lease), barrier, self._run)
 
-    def campaign(self, *, lease: float = LEASE_S) -> Reply[Lease]:
+    def campaign(self, *, lease: Duration = LEASE_S) -> Reply[Lease]:
         """Wait until this node leads. The lease is renewed until `resign`, or until it is lost.
 
         :param lease: as for `lead`
@@ -192,6 +194,7 @@ class Election:
         :raises WiringError: if this object holds a valid lease already
         :raises GrantDenied: if this node holds no grant with LEAD that names the election
         """
+        lease = to_seconds(lease, "lease")
         return self._run(self._campaign(check_lease(lease)))
 
     async def _campaign(self, lease_s: float) -> Lease:

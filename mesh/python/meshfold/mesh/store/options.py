@@ -10,6 +10,7 @@ import msgspec
 
 from meshfold.consensus import Token
 from meshfold.core import Route
+from meshfold.core.durations import Duration, as_text
 from meshfold.core.errors import ConfigError, WiringError
 from meshfold.mesh.base.durations import parse_duration
 from meshfold.mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN, Retention
@@ -33,7 +34,7 @@ class ShareOptions:
     def of(
         cls,
         contract: str,
-        keep: str | None,
+        keep: Duration | None,
         keep_bytes: int | None,
         keep_events: int | None,
         outbox_bytes: int | None,
@@ -56,7 +57,7 @@ class ShareOptions:
             age_s = (
                 None
                 if latest or keep == "forever"
-                else parse_duration(KEEP if keep is None else str(keep), "keep")
+                else parse_duration(as_text(KEEP if keep is None else keep, "keep"), "keep")
             )
             size_bytes = SIZE_BYTES if keep_bytes is None else keep_bytes
             retention = msgspec.convert(

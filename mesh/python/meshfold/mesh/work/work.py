@@ -12,6 +12,7 @@ from meshfold.consensus import Candidate
 from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import end_jobs, wait_for_event
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.reply import Reply
@@ -150,14 +151,15 @@ class Work(Supervised):
             for task, at in holders.items()
         ]
 
-    def ready(self, timeout: float = 15.0) -> Reply[Work]:
+    def ready(self, timeout: Duration = 15.0) -> Reply[Work]:
         """Wait until all tasks run, on this node or another one.
 
-        :param timeout: seconds
+        :param timeout: how long to wait
         :raises TransportTimeout: if they do not run in time
         :raises WiringError: if the work was closed
         :raises Exception: the error that made the work fail on this node
         """
+        timeout = to_seconds(timeout, "timeout")
         return Reply(self._wait_ready(timeout), self._scope.loop)
 
     def close(self) -> Reply[None]:

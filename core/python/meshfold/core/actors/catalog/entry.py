@@ -7,12 +7,14 @@ import inspect
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, is_dataclass
+from datetime import timedelta
 from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 from meshfold._native import plain_scalar
 from meshfold.core.actors.actor import Actor, Blueprint, NativeActor
 from meshfold.core.actors.names import unknown
+from meshfold.core.durations import to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Expr
 from meshfold.core.schema.codec import VALUE_BYTES_MAX
@@ -102,9 +104,13 @@ class Entry:
                 raise unknown(
                     "parameter", f"{self.name}.{name}", [f"{self.name}.{own}" for own in known.values()]
                 )
-        plain = {
-            known.get(name, name): _plain(given, f"{self.name}.{name}") for name, given in parameters.items()
-        }
+        types = inspect.get_annotations(config)
+        plain: dict[str, Any] = {}
+        for name, given in parameters.items():
+            item = f"{self.name}.{name}"
+            is_duration = name == "seconds" or str(types.get(name, "")).startswith("Seconds")
+            is_written = is_duration and isinstance(given, str | timedelta)
+            plain[known.get(name, name)] = to_seconds(given, item) if is_written else _plain(given, item)
         return Blueprint(self.kind(), self.name, plain)
 
     def info(self, group: str) -> TemplateInfo:

@@ -12,6 +12,7 @@ from typing import Final, Generic, Self, TypeVar
 from meshfold.core.concurrency.iteration import Wake
 from meshfold.core.concurrency.scope import Scope, error_text
 from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import MeshfoldError, TransportClosed, WiringError
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.protocol.queues import (
@@ -87,13 +88,14 @@ class QueueConsumer(Generic[T]):
             "expired": self._settlements.expired,
         }
 
-    def receive(self, timeout: float | None = None) -> Job[T] | None:
+    def receive(self, timeout: Duration | None = None) -> Job[T] | None:
         """Lease the next job, and wait for one if necessary. None after `timeout` seconds without a job.
 
         :raises WiringError: if the consumer is closed, the queue does not admit it, or in the node's event loop
         :raises GrantDenied: if this node may no longer consume the jobs
         :raises SchemaMismatch: if this node has declared results, and the host has not
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if (job := self._take()) is not None:
             return job
         refuse_in_loop(self._loop, "use areceive, or `async for`")

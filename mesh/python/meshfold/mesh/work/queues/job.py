@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from datetime import timedelta
 from types import TracebackType
 from typing import Any, Final, Generic, Literal, Self, TypeVar
 
 from meshfold.core import Event, Route
+from meshfold.core.durations import Duration
 from meshfold.core.errors import MeshfoldError, TooLarge, WiringError
 from meshfold.mesh.protocol.queues import JOB_BYTES_MAX, REASON_CHARS_MAX, Outcome
 from meshfold.mesh.work.queues.delay import checked_seconds
@@ -112,9 +112,7 @@ class Job(Generic[T]):
             Outcome(self.ticket, "ack", None if result is _NO_RESULT else self._encode(result))
         )
 
-    def nack(
-        self, *, retryable: bool = True, reason: str = "", delay: float | timedelta | None = None
-    ) -> Settlement:
+    def nack(self, *, retryable: bool = True, reason: str = "", delay: Duration | None = None) -> Settlement:
         """Return the job for another attempt, after the backoff. Later jobs of its key wait with it. Returns at once.
 
         :param retryable: False makes it a dead letter at once
@@ -126,7 +124,7 @@ class Job(Generic[T]):
         delay_s = None if delay is None else checked_seconds(delay)
         return self._lease.fail("retry" if retryable else "poison", reason, delay_s)
 
-    def postpone(self, delay: float | timedelta) -> Settlement:
+    def postpone(self, delay: Duration) -> Settlement:
         """Return the job for later, without using up an attempt. Later jobs of its key wait with it. Returns at once.
 
         :param delay: seconds

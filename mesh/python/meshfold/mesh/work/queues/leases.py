@@ -16,6 +16,7 @@ from typing import Any, Generic, TypeVar
 
 from meshfold._native import unpack_events
 from meshfold.core import Schema
+from meshfold.core.durations import to_seconds
 from meshfold.core.errors import DecodeError
 from meshfold.mesh.protocol.queues import SILENT_S, Leased, Outcome
 from meshfold.mesh.work.queues.conversion import converted, obstacle
@@ -144,7 +145,7 @@ class Leases(Generic[T]):
     def give_back_overdue(self) -> None:
         """Return the waiting jobs if none was taken for a whole lease, and those that were dropped or have run too long."""
         now_s = time.monotonic()
-        lease_s = self._settings.descriptor.lease
+        lease_s = to_seconds(self._settings.descriptor.lease, "lease")
         if self._waiting and now_s - max(self._waiting[0].since_s, self._taken_s) >= lease_s:
             # All go back, so that none passes another.
             while self._waiting:

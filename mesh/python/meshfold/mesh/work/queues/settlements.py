@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from meshfold.core import Event
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import EncodeError, LeaseExpired, TransportTimeout, WiringError
 from meshfold.mesh.base.reply import is_inside
 from meshfold.mesh.protocol.queues import (
@@ -83,13 +84,14 @@ class Settlement:
     def __await__(self) -> Generator[Any, None, None]:
         self._check((yield from asyncio.wrap_future(self._answer).__await__()))
 
-    def result(self, timeout: float | None = None) -> None:
+    def result(self, timeout: Duration | None = None) -> None:
         """Wait without asyncio.
 
-        :param timeout: seconds; None waits without limit
+        :param timeout: how long to wait; None waits without limit
         :raises TransportTimeout: if the queue has not answered in time; the outcome is still sent
         :raises WiringError: in the node's event loop
         """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
         refuse_in_loop(self._loop, "await the settlement")
         try:
             self._check(self._answer.result(timeout))

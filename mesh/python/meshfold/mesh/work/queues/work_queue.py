@@ -9,6 +9,7 @@ from typing import Final, Generic, TypeVar
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.reply import Reply
@@ -60,7 +61,7 @@ class WorkQueue(Generic[T]):
         *,
         name: str = "consumer",
         prefetch: int = 0,
-        job_timeout: float | None = None,
+        job_timeout: Duration | None = None,
     ) -> QueueConsumer[T]:
         """Join a consumer group.
 
@@ -68,11 +69,12 @@ class WorkQueue(Generic[T]):
         :param name: the start of the member's name in listings
         :param prefetch: how many jobs are leased in advance, up to 1024. This makes short jobs much faster. They use up no attempt
             while they wait, and go back to the queue if none is taken during the `lease` of its descriptor
-        :param job_timeout: seconds after which a running job counts as failed, so that another worker gets it. It is noticed
+        :param job_timeout: the time after which a running job counts as failed, so that another worker gets it. It is noticed
             within two seconds, and does not interrupt your code. None: a job may take any time
         :raises GrantDenied: without PAYLOAD_OPEN on the jobs, or without WRITE_REQUEST or OWN on the routes of the queue
         :raises WiringError: for a prefetch or a timeout out of range, more than 16 consumers on this node, or if the queue is closed
         """
+        job_timeout = None if job_timeout is None else to_seconds(job_timeout, "job_timeout")
         settings = self._settings
         require_work(self._trust.book, self._me.identity, self.name, Action.WRITE_REQUEST, Action.OWN)
         self._trust.require(Action.PAYLOAD_OPEN, settings.jobs)
@@ -99,51 +101,55 @@ class WorkQueue(Generic[T]):
             )
             return self._consumers[-1]
 
-    def snapshot(self, timeout: float = 10.0) -> Reply[QueueSnapshot]:
+    def snapshot(self, timeout: Duration = 10.0) -> Reply[QueueSnapshot]:
         """Return the present state of the queue. The reasons of dead letters need PAYLOAD_OPEN on the jobs, without caveats.
 
-        :param timeout: seconds
+        :param timeout: how long to wait
         :raises TransportTimeout: if no node runs the queue
         :raises GrantDenied: without META_READ on the jobs
         """
+        timeout = to_seconds(timeout, "timeout")
         return Reply(self._host.snapshot(timeout), self._scope.loop)
 
-    def redrive(self, jobs: Iterable[str] | None = None, *, timeout: float = 10.0) -> Reply[int]:
+    def redrive(self, jobs: Iterable[str] | None = None, *, timeout: Duration = 10.0) -> Reply[int]:
         """Deliver dead letters again, with the same ids, to the groups in which they failed. Return their number.
 
         They go to the end of the queue, and their attempts begin at 1. Those that cannot be converted to the present schema
         stay.
 
         :param jobs: the ids of the jobs; None for all
-        :param timeout: seconds
+        :param timeout: how long to wait
         :raises TransportTimeout: if no node runs the queue, or it holds more jobs than its capacity, as after a redrive
         :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
         """
+        timeout = to_seconds(timeout, "timeout")
         return Reply(self._host.redrive(jobs, timeout), self._scope.loop)
 
-    def cancel(self, jobs: Iterable[str], *, timeout: float = 10.0) -> Reply[int]:
+    def cancel(self, jobs: Iterable[str], *, timeout: Duration = 10.0) -> Reply[int]:
         """Remove jobs for all groups, whether they wait, run or are dead letters. Return how many were found.
 
         A running job is not interrupted: its `lost` becomes True, and its outcome is dropped. The queue remembers the newest
         10,000 ids that it did not find, and removes those jobs when it reads them from the route.
 
         :param jobs: the ids of the jobs, which are those of their events
-        :param timeout: seconds
+        :param timeout: how long to wait
         :raises TransportTimeout: if no node runs the queue
         :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
         """
+        timeout = to_seconds(timeout, "timeout")
         return Reply(self._host.cancel(jobs, timeout), self._scope.loop)
 
-    def purge(self, *, only_dead: bool = False, timeout: float = 10.0) -> Reply[int]:
+    def purge(self, *, only_dead: bool = False, timeout: Duration = 10.0) -> Reply[int]:
         """Remove all jobs as `cancel` does, with the dead letters and those that wait in the route. Return their number.
 
         Jobs that are published during the call may be removed too. Other readers of the route keep their events.
 
         :param only_dead: remove only the dead letters
-        :param timeout: seconds without progress
+        :param timeout: the time without progress
         :raises TransportTimeout: if no node runs the queue, or it cannot read its route. Some jobs may be removed
         :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
         """
+        timeout = to_seconds(timeout, "timeout")
         return Reply(self._host.purge(timeout, only_dead=only_dead), self._scope.loop)
 
     def close(self) -> Reply[None]:

@@ -1,0 +1,85 @@
+"""What programs can call takes durations, instants and choices in one way."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import api_pages
+import pytest
+from meshfold.core import Graph, MailboxDescriptor, ManualClock, PayloadPolicy, Retry
+from meshfold.core.actors import Network, Restart, template
+from meshfold.core.actors.network import ActorOptions
+from meshfold.core.errors import WiringError
+
+TIMES = re.compile(
+    r"(\w+_)?(timeout|seconds|period|lease|grace|deadline|delay|within|ttl|age|wait|idle|linger|keep|lasts|duration|"
+    r"backoff|backoff_max|width|slide|gap|disorder|expire|time|times|wall_ns|not_before|s)"
+)
+CHOICES = re.compile(
+    r"contract|overflow(_policy)?|backpressure|async_boundary|credit_class|level|secrecy|severity"
+)
+#: Numbers with such a name that are no times, and what only Meshfold calls.
+OTHERS = {
+    "Node wait_s",
+    "Restart times",
+    "Retry times",
+    "SimulatedMesh.bandwidth bytes_per_s",
+    "Tracing.start records_per_s",
+    "Tracing.start roots_per_s",
+    "Transport.barrier timeout_s",
+    "Transport.request timeout_s",
+}
+
+
+def parameters() -> Iterator[tuple[str, str, str]]:
+    """Yield each call with the name and the annotation of a parameter. Programs do not construct returned types."""
+    calls: dict[str, Any] = {
+        name: thing for things in api_pages.packages().values() for name, thing in things.items()
+    }
+    for name, kind in api_pages.documented().items():
+        if inspect.isclass(kind):
+            calls |= {f"{name}.{own}": member for own, member in api_pages.members(kind)}
+    for name, call in calls.items():
+        try:
+            signature = inspect.signature(call)
+        except (TypeError, ValueError):
+            continue
+        yield from ((name, own.name, str(own.annotation)) for own in signature.parameters.values())
+    yield from (("Network.add", name, str(kind)) for name, kind in ActorOptions.__annotations__.items())
+
+
+def test_no_time_is_only_a_number_and_no_choice_any_text() -> None:
+    wrong = [
+        f"{call} {name}: {annotation}"
+        for call, name, annotation in parameters()
+        if f"{call} {name}" not in OTHERS
+        if (CHOICES.fullmatch(name) and re.search(r"\bstr\b", annotation))
+        or (
+            TIMES.fullmatch(name)
+            and re.search(r"\b(float|int|str)\b", annotation)
+            and not re.search("Duration|Instant|timedelta|datetime", annotation)
+        )
+    ]
+    assert wrong == []
+
+
+@pytest.mark.parametrize("five", ["5s", "5000ms", timedelta(seconds=5)])
+def test_options_with_equal_durations_are_equal(five: Any) -> None:
+    assert Retry(1, backoff=five, backoff_max=five) == Retry(1, backoff=5, backoff_max=5.0)
+    assert Restart(within=five) == Restart(within=5)
+    assert MailboxDescriptor(ttl=five, lease=five) == MailboxDescriptor(ttl=5, lease=5)
+    assert PayloadPolicy(timeout=five) == PayloadPolicy(timeout=5)
+    assert template("interval", every=five) == template("interval", every=5.0)
+
+
+def test_a_clock_takes_a_datetime() -> None:
+    assert ManualClock(datetime(1970, 1, 2, tzinfo=UTC)).now() == (86_400 * 10**9, 0)
+
+
+def test_a_wrong_duration_is_refused_by_its_name() -> None:
+    with pytest.raises(WiringError, match="deadline cannot be '5 s'"):
+        Network(Graph(), "desk").add("pass", template("pass"), deadline="5 s")
