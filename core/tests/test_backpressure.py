@@ -38,11 +38,11 @@ def times(count: int) -> Callable[[float], list[float]]:
     return lambda value: [value * 1000 + i for i in range(count)]
 
 
-def in_queue(graph: Graph, capacity: int, overflow: str) -> Any:
+def in_queue(graph: Graph, capacity: int, overflow: Any) -> Any:
     return graph.stream(OUT, capacity=capacity, overflow=overflow)
 
 
-def in_mailbox(graph: Graph, capacity: int, overflow: str) -> Any:
+def in_mailbox(graph: Graph, capacity: int, overflow: Any) -> Any:
     box = graph.mailbox("out", MailboxDescriptor(capacity, overflow_policy=overflow), schema=FLOAT)
     graph.connect(OUT, box)
     consumer = box.consumer()
@@ -60,7 +60,7 @@ def in_mailbox(graph: Graph, capacity: int, overflow: str) -> Any:
 
 @pytest.mark.parametrize("reader", [in_queue, in_mailbox])
 @pytest.mark.parametrize("overflow", ["block", "reject"])
-def test_results_beyond_the_capacity_wait_and_hold_producers_up(reader: Any, overflow: str) -> None:
+def test_results_beyond_the_capacity_wait_and_hold_producers_up(reader: Any, overflow: Any) -> None:
     graph = Graph()
     out = reader(graph, 4, overflow)
     graph.pipe(IN).flat_map(times(50)).into(OUT)
@@ -256,7 +256,7 @@ def test_a_producer_whose_reader_only_works_is_not_called_stuck() -> None:
 @pytest.mark.parametrize("rule", [*Overflow])
 def test_every_queue_takes_the_same_names(rule: Overflow) -> None:
     Graph().stream(IN, overflow=rule)
-    Graph().observe(IN, print, capacity=1, overflow=str(rule))
+    Graph().observe(IN, print, capacity=1, overflow=str(rule))  # type: ignore[arg-type]
     Graph().links.tap(IN, flow=FlowPolicy(overflow=rule))
     Graph().mailbox("m", MailboxDescriptor(overflow_policy=rule), schema=FLOAT)
     if rule != Overflow.BLOCK:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from meshfold.core import Graph, Schema, route, sum_
 from meshfold.core.flow.connections import connections
@@ -68,7 +70,7 @@ def test_the_slots_of_a_window_are_credit_that_the_watermark_gives_back() -> Non
     assert (row.unit, row.available) == ("slots", 4)
 
 
-def looped(first: str, second: str) -> Graph:
+def looped(first: Any, second: Any) -> Graph:
     """Two mailboxes in a circle: a -> one -> b -> two -> a."""
     graph = Graph()
     for name, overflow, source, sink in (("one", first, A, B), ("two", second, B, A)):

@@ -45,7 +45,7 @@ def test_without_demand_or_immediate_it_is_refused() -> None:
     with pytest.raises(WiringError, match="capacity"):
         graph.capacitor(SOURCE, SINK, demand=DEMAND, capacity=0)
     with pytest.raises(WiringError, match="overflow"):
-        graph.capacitor(SOURCE, SINK, demand=DEMAND, overflow="whatever")
+        graph.capacitor(SOURCE, SINK, demand=DEMAND, overflow="whatever")  # type: ignore[arg-type]
     with pytest.raises(SchemaMismatch):
         other: Any = ALARM
         graph.capacitor(SOURCE, other, immediate=True)
@@ -75,7 +75,7 @@ def test_early_demand_is_remembered_up_to_the_capacity() -> None:
 )
 @pytest.mark.covers("M30")
 def test_each_overflow_rule_loses_what_it_says_counts_it_and_taints_the_next(
-    overflow: str, passed: list[int], reason: str, taint: str
+    overflow: Any, passed: list[int], reason: str, taint: str
 ) -> None:
     graph = Graph()
     seen = collect(graph)

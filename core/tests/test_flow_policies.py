@@ -41,7 +41,7 @@ def releasing() -> Iterator[list[threading.Thread]]:
 @pytest.mark.covers("M33")
 def test_unknown_values_are_refused_and_fields_compose_one_by_one() -> None:
     with pytest.raises(WiringError, match="whatever"):
-        FlowPolicy(overflow="whatever")
+        FlowPolicy(overflow="whatever")  # type: ignore[arg-type]
     graph = Graph()
     graph.flow.configure(FlowPolicy(async_boundary="queued", overflow="drop_oldest"))
     graph.flow.configure(FlowPolicy(overflow="drop_newest", backpressure="isolate"), source=A)

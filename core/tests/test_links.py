@@ -34,7 +34,7 @@ def test_a_link_says_which_contracts_it_keeps() -> None:
     assert whole.taints() == ()
     assert whole.capabilities == LinkCapabilities.of(whole.capabilities.names())
     with pytest.raises(WiringError, match="unknown contract"):
-        WIRE.lacks("often")
+        WIRE.lacks("often")  # type: ignore[arg-type]
     with pytest.raises(WiringError, match="unknown capability 'fast'"):
         LinkCapabilities.of(["fast"])
 

@@ -9,7 +9,7 @@ import pytest
 from meshfold.core import FlowPolicy, Graph, ManualClock, Schema, event_document, route
 
 
-def observed(seed: int, overflow: str, *, batched: bool) -> list[object]:
+def observed(seed: int, overflow: Any, *, batched: bool) -> list[object]:
     """Publish and read at random, here and behind an inlet. Return everything that readers can see."""
     chance = random.Random(seed)
     seen = list[object]()
@@ -42,5 +42,5 @@ def observed(seed: int, overflow: str, *, batched: bool) -> list[object]:
 
 @pytest.mark.parametrize("overflow", ["drop_oldest", "drop_newest", "latest"])
 @pytest.mark.parametrize("seed", range(4))
-def test_readers_see_no_difference(seed: int, overflow: str) -> None:
+def test_readers_see_no_difference(seed: int, overflow: Any) -> None:
     assert observed(seed, overflow, batched=True) == observed(seed, overflow, batched=False)

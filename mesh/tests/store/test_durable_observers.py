@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from meshfold.core import Event, Schema, route, value
 from meshfold.core.errors import TransportTimeout
+from meshfold.core.model.registry import Contract
 from meshfold.mesh import Bridge, Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.store import committer, history, outgoing, stalls
@@ -65,7 +66,7 @@ def attach(node: Node, how: str, handle: Callable[[int], None]) -> None:
 
 @pytest.mark.parametrize("contract", CONTRACTS)
 async def test_queues_with_default_options_get_all_of_a_backlog(
-    mesh: LocalMesh, edge: Node, contract: str
+    mesh: LocalMesh, edge: Node, contract: Contract
 ) -> None:
     await stored(edge, range(3000))
     async with mesh.node("reader") as reader, asyncio.timeout(WAIT_S):
@@ -143,7 +144,7 @@ async def test_a_stream_gets_all_latest_values_whatever_its_capacity(mesh: Local
     ],
 )
 async def test_an_event_whose_observer_raised_comes_again_in_the_next_run(
-    mesh: LocalMesh, edge: Node, how: str, contract: str
+    mesh: LocalMesh, edge: Node, how: str, contract: Contract
 ) -> None:
     def insert(number: int) -> None:
         if number == 7:
@@ -198,7 +199,7 @@ async def test_later_events_are_delivered_after_an_observer_raised_and_a_new_bri
 
 @pytest.mark.parametrize("contract", CONTRACTS)
 async def test_a_reader_that_began_at_the_last_event_gets_it_again_if_its_observer_raised(
-    mesh: LocalMesh, edge: Node, contract: str
+    mesh: LocalMesh, edge: Node, contract: Contract
 ) -> None:
     options: dict[str, Any] = {"contract": contract, "name": "billing", "since": "last"}
     await stored(edge, range(3))
@@ -238,7 +239,7 @@ async def test_a_total_counts_each_event_once_although_an_observer_raised(
 
 @pytest.mark.parametrize("contract", CONTRACTS)
 async def test_the_position_waits_until_an_async_observer_has_returned(
-    mesh: LocalMesh, edge: Node, contract: str, monkeypatch: pytest.MonkeyPatch
+    mesh: LocalMesh, edge: Node, contract: Contract, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stalls, "STALLED_S", 0.3)
     database = asyncio.Event()
@@ -260,7 +261,7 @@ async def test_the_position_waits_until_an_async_observer_has_returned(
 
 @pytest.mark.parametrize("contract", CONTRACTS)
 async def test_events_come_again_if_their_node_closes_before_the_observer_has_returned(
-    mesh: LocalMesh, edge: Node, contract: str, monkeypatch: pytest.MonkeyPatch
+    mesh: LocalMesh, edge: Node, contract: Contract, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history, "CLOSE_S", 0.01)
     database = threading.Event()

@@ -12,6 +12,7 @@ import pytest
 from meshfold.core import Event, Schema, route, value
 from meshfold.core.actors import Network, actor
 from meshfold.core.errors import TransportTimeout, WiringError
+from meshfold.core.model.registry import Contract
 from meshfold.mesh import Bridge, Handler, Node
 from meshfold.testing import SimulatedMesh
 from storing import COUNTS, collect, values
@@ -32,7 +33,7 @@ async def stored(edge: Node, numbers: range, keyed: bool = False) -> Bridge:
     return shared
 
 
-async def rest(mesh: SimulatedMesh, contract: str = "at_least_once") -> list[int]:
+async def rest(mesh: SimulatedMesh, contract: Contract = "at_least_once") -> list[int]:
     """Return what the reader gets in its next run."""
     office = await mesh.restart("office")
     events = collect(office)
@@ -50,7 +51,7 @@ async def listed(mesh: SimulatedMesh) -> dict[str, Any]:
 @pytest.mark.parametrize("contract", CONTRACTS)
 @pytest.mark.parametrize("keyed", [False, True])
 async def test_an_event_for_which_an_operator_raises_becomes_a_dead_letter(
-    mesh: SimulatedMesh, contract: str, keyed: bool
+    mesh: SimulatedMesh, contract: Contract, keyed: bool
 ) -> None:
     mesh.allow_failures("KeyError")
     edge, office = await mesh.start("edge", "office")
@@ -71,7 +72,7 @@ async def test_an_event_for_which_an_operator_raises_becomes_a_dead_letter(
 @pytest.mark.parametrize("contract", CONTRACTS)
 @pytest.mark.parametrize("how", ["plain", "async"])
 async def test_a_slow_observer_gets_through_a_backlog_although_it_is_killed(
-    mesh: SimulatedMesh, contract: str, how: str
+    mesh: SimulatedMesh, contract: Contract, how: str
 ) -> None:
     edge, office = await mesh.start("edge", "office")
     await stored(edge, range(2000))

@@ -16,9 +16,12 @@ from meshfold.core.errors import WiringError
 
 __all__ = (
     "Duration",
+    "DurationField",
     "EventDuration",
     "Instant",
+    "as_text",
     "event_ns",
+    "fields_to_seconds",
     "instant_ns",
     "positive_ns",
     "text_ns",

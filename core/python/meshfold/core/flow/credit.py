@@ -10,7 +10,7 @@ from meshfold._native import credit_rows, edges, operators, room_for
 from meshfold.core.errors import WiringError
 from meshfold.core.flow.notes import FlowNote, RemoteReader, TapNote, notes_of
 from meshfold.core.kernel.edge import sum_counters
-from meshfold.core.model.policy import CREDIT_CLASSES, FlowPolicy, OverflowRule, builtin_policy, resolve
+from meshfold.core.model.policy import CREDIT_CLASSES, FlowPolicy, builtin_policy, resolve
 from meshfold.core.model.registry import Overflow
 
 if TYPE_CHECKING:
@@ -197,9 +197,10 @@ def flow_snapshot(graph: GraphBase, settings: FlowSettings, r: Route[Any]) -> Fl
     return FlowSnapshot(r.text, room_for(graph, r), blocked, dropped, depth, lane, policy, leaving)
 
 
-def _as_built(overflow: OverflowRule | None) -> FlowPolicy | None:
+def _as_built(overflow: str | None) -> FlowPolicy | None:
     """Return the policy of a queue that was made with an overflow rule only."""
     if not overflow:
         return None
-    held = overflow in (Overflow.BLOCK, Overflow.REJECT)
-    return FlowPolicy("propagate" if held else "isolate", None, None, "queued", overflow)
+    rule = Overflow(overflow)
+    held = rule in (Overflow.BLOCK, Overflow.REJECT)
+    return FlowPolicy("propagate" if held else "isolate", None, None, "queued", rule)

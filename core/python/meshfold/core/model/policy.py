@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from functools import lru_cache
-from typing import Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice, choices_text
@@ -28,8 +28,13 @@ __all__ = (
     "resolve",
 )
 
-#: What a full queue does with one more event: a member of `Overflow`, or its text.
-OverflowRule: TypeAlias = Overflow | Literal["block", "drop_oldest", "drop_newest", "latest", "reject"]
+_OverflowText: TypeAlias = Literal["block", "drop_oldest", "drop_newest", "latest", "reject"]
+if TYPE_CHECKING:
+    #: What a full queue does with one more event: a member of `Overflow`, or its text.
+    OverflowRule: TypeAlias = Overflow | _OverflowText
+else:
+    # msgspec reads policies from files, and allows only one type of text in a union.
+    OverflowRule = _OverflowText
 
 BACKPRESSURE: Final = ("propagate", "isolate")
 BOUNDARIES: Final = ("inline", "queued")

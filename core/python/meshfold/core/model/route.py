@@ -16,7 +16,16 @@ from meshfold.core.model.address import Address, escape_token, is_placeholder, u
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.schema import Schema
 
-__all__ = ("Contract", "Route", "Secrecy", "as_schema", "path_parts", "require_same_schema", "route")
+__all__ = (
+    "Contract",
+    "Route",
+    "Secrecy",
+    "as_schema",
+    "check_route",
+    "path_parts",
+    "require_same_schema",
+    "route",
+)
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -290,6 +299,15 @@ def _keep_text(keep: Duration | None, contract: Contract) -> str | None:
             f"keep cannot be {keep!r}", fix='use a time of at most 366 days, or "forever"', item="keep"
         )
     return keep if isinstance(keep, str) else f"{math.ceil(seconds)}s"
+
+
+def check_route(given: Route[T]) -> Route[T]:
+    """Return an argument that should be a route. Raises `WiringError` if it is none."""
+    if not isinstance(given, Route):  # pyright: ignore[reportUnnecessaryIsInstance]
+        name = given if isinstance(given, str) else "owner/family/stream"
+        fix = f'declare it with its type: mf.route("{name:.100}", float)'
+        raise WiringError(f"{given!r:.100} is not a route", fix=fix, item="route")
+    return given
 
 
 def require_same_schema(source: Route[Any], sink: Route[Any], fix: str) -> None:

@@ -29,6 +29,9 @@ class Bridge(Supervised, ABC):
     reader counts every lost event as `dropped(link_loss)`. The other contracts store events: see `Node.share`.
     """
 
+    #: why it gets nothing, if its node has found that out
+    hint = ""
+
     def __init__(self, route: Route[Any], parent: Scope) -> None:
         super().__init__(parent, f"the bridge of {route.text}")
         self.route = route
@@ -86,7 +89,7 @@ class Bridge(Supervised, ABC):
         return Reply(work, self._loop)
 
     def _why_not_ready(self) -> str:
-        return "is its other side running? `meshfold node ls` shows who is here"
+        return self.hint or "is its other side running? `meshfold node ls` shows who is here"
 
     def close(self) -> Reply[None]:
         """Close the bridge. Events that were taken from the graph are sent first. Idempotent."""

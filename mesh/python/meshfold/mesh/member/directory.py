@@ -264,6 +264,10 @@ class Directory:
         """Since when the heartbeats of a node name a use, by the wall clock. None if they do not."""
         return self._naming.get(use, {}).get(tag)
 
+    def shared_addresses(self) -> list[str]:
+        """The routes that a node has shared in its last heartbeat."""
+        return [name for name in self._naming if " " not in name]
+
     def forget(self, tag: bytes) -> None:
         """Drop the heartbeat of a node. Its identity stays."""
         self._index(tag, _named(self.last(tag)), set())

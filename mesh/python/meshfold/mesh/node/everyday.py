@@ -18,6 +18,7 @@ from meshfold.core.errors import TransportTimeout, WiringError, WouldBlock
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.registry import Action
+from meshfold.core.model.route import check_route
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live.base import LEVELS, Bridge, Level
 from meshfold.mesh.node.declaring import Declares
@@ -84,6 +85,7 @@ class Everyday(Declares):
         :raises MeshfoldError: as `share` and `Bridge.reached`
         """
         session = self._running()
+        check_route(r)
         timeout_s = to_seconds(timeout, "timeout")
         with self._bridging:
             bridge = session.shared(r) or self._node.share(r)
@@ -125,7 +127,7 @@ class Everyday(Declares):
         :raises WiringError: if the capacity is below 1
         """
         since_ns = SystemClock.wall_ns()
-        has_history = r.contract in ("at_least_once", "effectively_once")
+        has_history = check_route(r).contract in ("at_least_once", "effectively_once")
         graph = self._tail_graph() if has_history else self._node.graph
         is_latest = r.contract == "latest"
         stream = graph.stream(r, replay_latest=is_latest, capacity=capacity, overflow="drop_oldest")
@@ -170,7 +172,7 @@ class Everyday(Declares):
         Its end raises `GrantDenied` if this node may not read an input or publish an output, and `WiringError` if results would
         be published twice.
         """
-        return Pipeline(self._node.graph, r, ends=self._connect_pipeline)
+        return Pipeline(self._node.graph, check_route(r), ends=self._connect_pipeline)
 
     def _connect_pipeline(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
         self._declare("a pipeline", lambda session: self._pipes.connect(session, inputs, outputs))

@@ -9,6 +9,7 @@ from typing import Any, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, 
 from meshfold.core import Event, Retry, Route
 from meshfold.core.durations import Duration
 from meshfold.core.model.arguments import check_choice
+from meshfold.core.model.route import check_route
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.node.declaring import Declares
@@ -131,6 +132,7 @@ class HandlesEvents(Declares):
         from meshfold.mesh.live.handler_spec import HandlerSpec
         from meshfold.mesh.store.options import ReadOptions
 
+        check_route(r)
         check_choice("contract", contract or "at_least_once", ("at_least_once", "at_most_once"))
         has_history = contract is None and r.contract in ("at_least_once", "effectively_once")
         is_durable = has_history or contract == "at_least_once" or (since, site) != (None, None)

@@ -19,6 +19,7 @@ from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice, suggestion
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import CONTRACTS, Contract
+from meshfold.core.model.route import check_route
 from meshfold.mesh.base.forks import check_process, register_after_fork
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live import Bridge
@@ -255,7 +256,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
             support the flow, or this node has shared 16,384 routes
         """
         grace = None if grace is None else to_seconds(grace, "grace")
-        chosen = contract or r.contract
+        chosen = contract or check_route(r).contract
         self._check_contract(chosen)
         if keep is None and chosen in ("at_least_once", "effectively_once"):
             keep = r.keep
@@ -273,6 +274,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
                 session.bridge_factory.rule.limit_grace(r, grace)
             if options is None:
                 return session.bridge_factory.share(r, express, fence, flow)
+            session.presence.hints.sharing_durably(r)
             return session.store.routes.share(r, options, flow, express=express, fence=fence)
 
         return self._declare(f"the bridge of {r.text}", start)
@@ -322,7 +324,9 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         :raises WiringError: if an option does not fit the contract, this node reads the route with other options, or it reads
             16,384 routes live
         """
-        what = f"the bridge of {r.text}"
+        what = f"the bridge of {check_route(r).text}"
+        if self._session is not None:
+            self._session.presence.hints.look_soon()
         if contract is None:
             is_plain = (name, since, site) == (None, None, None)
             contract = r.contract if is_plain and r.contract != "effectively_once" else "at_least_once"

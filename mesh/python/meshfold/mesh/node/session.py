@@ -44,6 +44,7 @@ from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.failure_log import FailureLog
 from meshfold.mesh.node.graph_queries import answer_graph_queries
 from meshfold.mesh.node.handlers import NodeHandlers
+from meshfold.mesh.node.hints import Hints
 from meshfold.mesh.node.inspector import Inspector
 from meshfold.mesh.node.producers import Producers
 from meshfold.mesh.node.recording import ReplayedRecording, replay_file
@@ -116,6 +117,7 @@ class _Presence(NamedTuple):
     heartbeats: Heartbeats
     receiver: HeartbeatReceiver
     discovery: Discovery
+    hints: Hints
 
 
 class Session:
@@ -236,7 +238,10 @@ class Session:
         discovery = Discovery(
             me, trust, refusals, scope, self.requester, voters, bridges, contacts, heartbeats, receiver
         )
-        return _Presence(clock_check, credentials, contacts, key_relay, heartbeats, receiver, discovery)
+        hints = Hints(me, trust, stages.handlers.child("hints"), voters, bridges)
+        return _Presence(
+            clock_check, credentials, contacts, key_relay, heartbeats, receiver, discovery, hints
+        )
 
     def _create_live_parts(self, bridge_scope: Scope) -> None:
         me = self.me
@@ -377,6 +382,7 @@ class Session:
         """Start a handler. See `Node.on`."""
         from meshfold.mesh.node.handler_run import HandlerRun
 
+        self.presence.hints.look_soon()
         source = None
         if options is not None and options.site is not None:
             source = self.site_parts().source(route, options.site)
@@ -509,6 +515,7 @@ class Session:
             VoterWatch(me, self.trust, self.connection.transport, self.records.problems).start(services)
             self.presence.key_relay.start(services)
         await self.voter.start()
+        self.presence.hints.look_soon()
 
     def _is_persistent(self) -> bool:
         """Whether this node keeps state on disk. The operator may run many times at once; only one of them does."""

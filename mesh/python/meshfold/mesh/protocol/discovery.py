@@ -12,13 +12,20 @@ __all__ = (
     "ALIVE",
     "CLOCK",
     "FIND_MEMBER",
+    "FIND_ROUTE",
+    "SIMILAR_MAX",
     "ClockReading",
     "FindMember",
+    "FindRoute",
     "FoundMember",
+    "FoundRoute",
     "ListPosition",
     "MemberChanges",
 )
 
+
+#: Routes in a `FoundRoute`.
+SIMILAR_MAX: Final = 64
 
 _Ms = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)]
 
@@ -55,6 +62,21 @@ class FoundMember(Record, frozen=True):
     wrong_clock: bool
 
 
+class FindRoute(Record, frozen=True):
+    """Names a route that the sender may read."""
+
+    address: Annotated[str, msgspec.Meta(max_length=1024)]
+
+
+class FoundRoute(Record, frozen=True):
+    """Whether a living node shares the route. If not, shared ones that differ in one part, and that the sender may read."""
+
+    is_shared: bool
+    similar: Annotated[
+        list[Annotated[str, msgspec.Meta(max_length=1024)]], msgspec.Meta(max_length=SIMILAR_MAX)
+    ]
+
+
 class ClockReading(Record, frozen=True):
     """The wall clock of a node."""
 
@@ -77,6 +99,15 @@ FIND_MEMBER: Final = Call(
     "find_member",
     FindMember,
     FoundMember,
+    answered_by="voter",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+FIND_ROUTE: Final = Call(
+    "find_route",
+    FindRoute,
+    FoundRoute,
     answered_by="voter",
     timeout_s=3.0,
     repeatable=True,

@@ -7,9 +7,10 @@ Counters, other grants and other uses are shown to nobody.
 from __future__ import annotations
 
 import asyncio
-from itertools import product
+from itertools import islice, product
 from typing import Final
 
+from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.authorization import grants_about, require_action
@@ -22,8 +23,12 @@ from meshfold.mesh.protocol.contacts import CONTACTS, Contact, ContactPage, Find
 from meshfold.mesh.protocol.discovery import (
     ALIVE,
     FIND_MEMBER,
+    FIND_ROUTE,
+    SIMILAR_MAX,
     FindMember,
+    FindRoute,
     FoundMember,
+    FoundRoute,
     ListPosition,
     MemberChanges,
 )
@@ -44,7 +49,7 @@ CONTACTS_BYTES: Final = 128 * 1024
 
 
 class ContactHandlers:
-    """Answers the queries `contacts`, `alive` and `find_member` at one voter."""
+    """Answers the queries `contacts`, `alive`, `find_member` and `find_route` at one voter."""
 
     def __init__(
         self,
@@ -69,6 +74,7 @@ class ContactHandlers:
         responder.serve(CONTACTS, self.contacts)
         responder.serve(ALIVE, self.alive)
         responder.serve(FIND_MEMBER, self.find)
+        responder.serve(FIND_ROUTE, self.find_route)
 
     def _living(self) -> list[Identity]:
         """Every living node, this one first."""
@@ -146,6 +152,29 @@ class ContactHandlers:
         return FoundMember(
             b"" if member is None else member.raw, wrong_clock=bool(self._clock_check.problem())
         )
+
+    async def find_route(self, sender: Identity, request: FindRoute) -> FoundRoute:
+        """Answer `find_route`. It tells nothing about a route whose metadata the sender may not read.
+
+        :raises GrantDenied: if the sender holds no grant
+        """
+        self._require_grant(sender)
+        directory = self._trust.directory
+
+        def may_read(address: str) -> bool:
+            try:
+                return self._trust.book.probe(sender.tag, Action.META_READ, parse_address(address)).allowed
+            except WiringError:
+                return False
+
+        if not may_read(request.address):
+            return FoundRoute(False, [])
+        if directory.owners(request.address) or self._bridges.shared(request.address):
+            return FoundRoute(True, [])
+        parts = request.address.split(".")
+        shared = (*self._bridges.outgoing, *directory.shared_addresses())
+        near = (other for other in shared if sum(map(str.__ne__, parts, other.split("."))) == 1)
+        return FoundRoute(False, list(filter(may_read, islice(near, SIMILAR_MAX))))
 
     def _require_grant(self, sender: Identity) -> None:
         if not self._me.is_ours(sender) and not self._trust.book.grants_of(sender.tag):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, cast
 import msgspec
 from meshfold.core import Address, Route, Schema
 from meshfold.core.errors import MeshfoldError
+from meshfold.core.model.registry import Contract
 from meshfold.core.model.route import Secrecy
 from meshfold.mesh.protocol.call import Record
 from meshfold.mesh.protocol.route_rows import AskRows, RouteRow, Rows
@@ -72,7 +73,7 @@ class RouteCatalog(Record, frozen=True):
 class ReadArguments(TypedDict, total=False):
     """Arguments of `Node.read`."""
 
-    contract: str
+    contract: Contract
     since: Literal["last"]
 
 

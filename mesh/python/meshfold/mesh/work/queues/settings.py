@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from meshfold._native import JobTable
 from meshfold.core import MailboxDescriptor, Retry, Route
+from meshfold.core.durations import to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.route import require_same_schema
 from meshfold.mesh.member.work_names import work_pattern
@@ -87,7 +88,7 @@ class QueueSettings:
             require_same_schema(self.jobs, self.poison, "give the poison route the schema of the jobs")
         if not self.groups and not self.replicated:
             raise WiringError(f"{self.name} has no consumer group", fix="name one in `groups`", item="groups")
-        if not given.lease > 0:
+        if not to_seconds(given.lease, "lease") > 0:
             raise WiringError(f"a lease cannot last {given.lease} s", fix="use more than 0", item="lease")
         self.table()
 
