@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import UTC, datetime
 
 import pytest
 from absences import check_flow, switch_off_for
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked
+from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.mesh.protocol.members import MEMBER_APPROVE, WhichMember
 from meshfold.testing import SimulatedMesh
@@ -115,6 +117,37 @@ async def test_a_restored_image_is_accepted_and_shown_until_the_newer_life_speak
         assert "from an older image replaces" in (await mesh.command("audit log --node hub --json")).out
     await mesh.advance(5)
     assert "two copies of edge" in str((await mesh.status()).problems)
+
+
+async def test_a_clone_that_has_never_heard_the_other_copy_stores_nothing_until_it_is_chosen(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    totals = route("edge", "meter", "total", schema=Schema.int())
+    received: list[int] = []
+
+    async def meter(node: Node, stop: asyncio.Event) -> None:
+        node.share(totals, contract="at_least_once")
+
+    panel = await mesh.start("panel")
+    panel.graph.observe(totals, lambda event: received.append(event.value))
+    await mesh.stop(await mesh.start(("edge", meter)))
+    await panel.read(totals, contract="at_least_once").ready()
+    mesh.clone("edge", "image")
+    edge = await mesh.start("edge")
+    await mesh.advance(2)
+    with mesh.cut("edge"):
+        await mesh.start("image")
+        await mesh.advance(2)
+        await mesh.stop("image")
+    await mesh.advance(10)
+    edge.graph.publish(totals, 1)
+    await mesh.advance(5)
+    (await mesh.restart("edge")).graph.publish(totals, 2)
+    await mesh.advance(10)
+    assert received == []
+    await mesh.command(f"node decide edge {edge.graph.incarnation.hex()}")
+    await mesh.until(lambda: received == [1, 2], 60)
 
 
 async def test_an_image_from_before_a_new_wrapping_key_comes_back(simulated_mesh: SimulatedMesh) -> None:

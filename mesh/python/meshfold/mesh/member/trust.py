@@ -58,6 +58,8 @@ class MeshTrust:
         self.known_voters.on_change(lambda: self.book.set_terms(directory.terms))
         #: the incarnations of the members, and their clones
         self.starts = StartBook()
+        #: by the tag of a voter: whether its last heartbeat named this node as a clone
+        self.sees_us_twice: dict[bytes, bool] = {}
         self.wildcard_routes = WildcardRoutes(me)
         self.budgets = Budgets()
         self.claims = RouteClaims(self.book, me.clock.mono_ns)
@@ -109,6 +111,12 @@ class MeshTrust:
             raise GrantDenied(
                 f"{member.name} is not a voter", principal=member.name, action="CONSENSUS_MEMBER", route=""
             )
+
+    def require_only_copy(self) -> None:
+        """:raises FrameRejected: while this node or a running voter sees two copies of it, and if an operator has refused this one"""
+        self.starts.check_copy(self._me.identity.tag, self._me.graph.incarnation)
+        if any(is_twice and self.directory.alive(voter) for voter, is_twice in self.sees_us_twice.items()):
+            raise FrameRejected("incarnation", "a voter has seen two copies of the node")
 
     def allows(self, action: Action, route: Route[Any]) -> bool:
         """Return whether this node may take an action on a route.

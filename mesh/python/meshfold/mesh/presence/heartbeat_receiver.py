@@ -336,6 +336,8 @@ class HeartbeatReceiver:
             if is_twin and not opener.starts.is_refused(sender.tag, incarnation):
                 alarm = f"ALARM: another process is this node, in its life {incarnation.hex()}"
                 self._records.problems.report(OTHER_LIFE, alarm)
+        if sender.tag in self._trust.voters_by_tag:
+            self._trust.sees_us_twice[sender.tag] = me.identity.tag in heartbeat.clones
         if heartbeat.wrap:
             self._trust.directory.take_wrap(sender.tag, heartbeat.wrap)
         floors = _floors(heartbeat.routes)

@@ -42,6 +42,7 @@ def _fixed(heartbeat: Heartbeat) -> tuple[object, ...]:
         heartbeat.pid,
         heartbeat.grants,
         heartbeat.heard,
+        heartbeat.clones,
         heartbeat.start,
         heartbeat.wrap,
         heartbeat.closing,

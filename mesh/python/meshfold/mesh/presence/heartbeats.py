@@ -43,6 +43,8 @@ EARLY_PER_S: Final = 2
 RESYNC_NAMES_MAX: Final = 4 * NAMES_MAX
 RESYNC_NAMES_PER_S: Final = 8192
 DELAYS_MAX: Final = 30
+#: Members that a voter names as clones. The others follow when an operator has decided on these.
+CLONES_MAX: Final = 256
 
 
 class Heartbeats:
@@ -158,6 +160,7 @@ class Heartbeats:
             routes=self._bridges.tallies(),
             reads=self._bridges.reads(),
             groups=self._groups(),
+            clones=list(self._trust.starts.fenced)[:CLONES_MAX] if self._trust.is_voter else [],
             start=me.start_record.raw if me.start_record is not None else b"",
             wrap=me.wrap_record,
             closing=closing,

@@ -90,6 +90,8 @@ class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     #: routes that it uses, as `FORM ADDRESS`: `m` metadata, `d` whole events, `w` write requests
     reads: Page[RouteName]
     groups: list[GroupRow] = []
+    #: from a voter: tags of the members that run twice. A copy that has never heard the other one learns of it here
+    clones: Page[bytes] = []
     #: start record of this incarnation (SR1); empty if the node keeps no state on disk
     start: bytes = b""
     #: record of the newest wrapping key (WR1); empty until the first key is replaced

@@ -213,7 +213,7 @@ class DurableLog:
 
     def require_only_copy(self) -> None:
         """:raises FrameRejected: while this node runs twice, and if an operator has refused this copy"""
-        self._trust.starts.check_copy(self._me.identity.tag, self._me.graph.incarnation)
+        self._trust.require_only_copy()
 
     def require_ownership(self, route: Route[Any]) -> None:
         """:raises GrantDenied: if this node does not own the route any more"""

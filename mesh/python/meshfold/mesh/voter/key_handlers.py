@@ -266,7 +266,7 @@ class KeyHandlers:
         if not refused:
             raise WiringError(
                 f"{incarnation.hex()} is not one of several copies of {name}",
-                fix="`meshfold status` names them where there are several",
+                fix="`meshfold status` names them. If a copy has restarted since, name the life that it had then",
                 item="incarnation",
             )
         record = await self._store.decide_clone(identity.tag, refused)
