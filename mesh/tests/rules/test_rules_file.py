@@ -86,7 +86,7 @@ def test_a_role_ends_at_its_date_and_another_one_goes_on() -> None:
     assert not allows(rules, "n", Action.META_READ, "a/b/c", day_ms)
     assert allows(rules, "n", Action.META_READ, "b/b/c", day_ms)
     assert (rules.dormant_after_ms("n"), rules.dormant_after_ms("m")) == (30 * day_ms, None)
-    assert rules.store_bytes("n") == 10**6
+    assert rules.store_bytes("n", 0) == 10**6
 
 
 def test_many_rights_are_divided_among_grants_that_can_be_signed_whatever_their_order() -> None:
@@ -174,3 +174,15 @@ def test_a_check_notes_what_only_a_route_of_no_node_would_allow() -> None:
 def test_the_line_of_a_refusal_allows_what_was_refused(action: Action, address: str) -> None:
     line = advice("n", action, address, "line/7").split("`")[1]
     assert allows(one_role(line), "n", action, address)
+
+
+def test_an_admin_fails_every_check_of_what_it_cannot_do() -> None:
+    with pytest.raises(ConfigError, match="can give itself any right"):
+        parse_rules('[roles.r]\nadmin = true\n[[checks]]\nrole = "r"\ncannot = { publish = "a/>" }')
+
+
+def test_a_check_that_holds_only_until_some_day_says_so() -> None:
+    rules = parse_rules(
+        '[roles.r]\nreads = ["a/>"]\nuntil = 2020-01-01\n[[checks]]\nrole = "r"\ncan = { read = "a/b/c" }'
+    )
+    assert "r can read a/b/c, but only until 2020-01-01" in rules.notes

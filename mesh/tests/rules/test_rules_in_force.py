@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from pathlib import Path
 from typing import Any
 
 import pytest
 from meshfold.core import Graph, Route, Schema, route
-from meshfold.core.errors import GrantDenied, KeyMissing
+from meshfold.core.errors import GrantDenied, KeyMissing, MeshfoldError
 from meshfold.core.writes import WriteBinding
 from meshfold.mesh import Node
 from meshfold.mesh.protocol.rules import RULES_APPLY, Revision, RulesText
@@ -136,6 +137,33 @@ async def test_a_node_without_a_role_has_its_own_routes_and_a_small_share(
         await stranger.election("desk").campaign()
     with pytest.raises(GrantDenied, match="admin = true"):
         await stranger.query(RULES_APPLY, RulesText(""))
+
+
+@pytest.mark.mesh(rules=RULES.replace('store = "2MB"', 'store = "2MB"\nuntil = 2030-01-02'))
+async def test_the_store_of_a_role_ends_with_it(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    gateway = await mesh.start("gw-1")
+    own = await gateway.share(reading("gw-1"), contract="at_least_once").ready()
+    gateway.graph.publish(reading("gw-1"), 1)
+    await own.reached("durable")
+    await mesh.skip("2d")
+    usage = (await mesh.command("store usage --json")).json
+    assert [row["limit_bytes"] for row in usage["nodes"]] == [usage["pool_bytes"] // 64]
+
+
+async def test_no_node_joins_under_the_name_of_an_owner_that_others_publish_as(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    with pytest.raises(MeshfoldError, match="would own line-7/>, where the role controller publishes"):
+        await mesh.start("line-7")
+    await mesh.start("line-8")
+    changed = tmp_path / "rules.toml"
+    changed.write_text(RULES.replace("line-7", "line-8"))
+    assert "the member line-8 owns line-8/> by its name" in (await mesh.command(f"plan {changed}")).out
+    await mesh.apply(RULES.replace('panel = ["panel"]', 'panel = ["panel", "line-7"]'))
+    await mesh.start("line-7")
 
 
 @pytest.mark.mesh(voters=("a", "b", "c"))

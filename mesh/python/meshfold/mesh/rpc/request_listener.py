@@ -248,7 +248,7 @@ class RequestListener(Generic[Request]):
         if self._trust.is_retired(sender):
             raise GrantRevoked(
                 f"{sender.name} was retired, so no node answers it",
-                fix="join again with a token",
+                fix="move its folder away, and join again with a token",
                 principal=sender.name,
                 action="",
                 route="",

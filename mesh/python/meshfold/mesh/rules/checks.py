@@ -10,8 +10,8 @@ from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
 from meshfold.core.model.registry import Action
-from meshfold.mesh.rules.roles import MeshRules, Right, Role
-from meshfold.mesh.rules.verbs import ADMIN, SELF, Verb, spell
+from meshfold.mesh.rules.roles import MeshRules, Right, Role, date_text
+from meshfold.mesh.rules.verbs import SELF, Verb, spell
 from meshfold.security.capability import Capability, pattern_covers, pattern_overlap
 
 __all__ = ("CHECKED_VERBS", "Finding", "check_can", "check_cannot", "may_be_one_node")
@@ -58,19 +58,22 @@ def may_be_one_node(name: str, other: str) -> bool:
 
 
 def check_can(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
-    """Find the nodes of a role that do not have all of a right."""
+    """Find the nodes of a role that do not have all of a right. That they have it only until some day is a note."""
     for name in role.nodes or ("*",):
         node = name.replace("*", _ANY)[:48]
         wanted = right.capabilities(node)[0].pattern
-        held = (
-            capability for other in (role, *rules.roles_of(node)) for capability in other.capabilities(node)
-        )
-        is_own = right.target.split("/")[0] in (SELF, node) and right.verb in ("publishes", "reads", "serves")
-        if not is_own and not any(
-            capability.actions & _ENOUGH[right.verb] and pattern_covers(capability.pattern, wanted)
-            for capability in held
-        ):
+        if right.target.split("/")[0] in (SELF, node) and right.verb in ("publishes", "reads", "serves"):
+            continue
+        ends_ms = [
+            other.until_ms
+            for other in (role, *rules.roles_of(node))
+            for capability in other.capabilities(node)
+            if capability.actions & _ENOUGH[right.verb] and pattern_covers(capability.pattern, wanted)
+        ]
+        if not ends_ms:
             yield Finding(f"no role of {name} has it")
+        elif None not in ends_ms:
+            yield Finding(f"only until {date_text(max(end_ms or 0 for end_ms in ends_ms))}", fails=False)
 
 
 def check_cannot(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
@@ -86,6 +89,8 @@ def check_cannot(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding
         for other in rules.roles:
             if other is not role and not any(may_be_one_node(name, given) for given in other.nodes):
                 continue
+            if other.admin:
+                yield Finding(f"{name} has `admin` from the role {other.name}, and can give itself any right")
             for phrase, capability in _held(other, node):
                 pattern = capability.pattern if _ANY in refused else capability.pattern.replace(_ANY, "*")
                 common = pattern_overlap(pattern, refused)
@@ -100,8 +105,6 @@ def check_cannot(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding
 
 def _held(role: Role, node: str) -> Iterator[tuple[str, Capability]]:
     """The capabilities of a role, each with its right in words. Those for the node's own routes are left out."""
-    if role.admin:
-        yield "admin", ADMIN
     for right in role.rights:
         if not right.target.startswith(f"{SELF}/"):
             for capability in right.capabilities(node):

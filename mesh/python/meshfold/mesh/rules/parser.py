@@ -211,7 +211,8 @@ class _Parser:
                     claim = f"{name} {kind} {verb} {target}"
                     if finding.fails:
                         raise self._error(at, f"the check that {claim} fails: {finding.text}")
-                    notes.append(f"{claim} of any node, but {finding.text}")
+                    of_whom = " of any node" if kind == "cannot" else ""
+                    notes.append(f"{claim}{of_whom}, but {finding.text}")
         return notes
 
 

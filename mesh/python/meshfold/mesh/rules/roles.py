@@ -66,6 +66,12 @@ class Role:
         """Whether the role has not ended."""
         return self.until_ms is None or now_ms < self.until_ms
 
+    def publishes_under(self, owner: str) -> bool:
+        """Whether the role names this owner in `publishes` or `serves`."""
+        return any(
+            verb in ("publishes", "serves") and target.startswith(f"{owner}/") for verb, target in self.rights
+        )
+
     def capabilities(self, node: str) -> Iterator[Capability]:
         """What the role allows a node."""
         if self.admin:
@@ -87,7 +93,7 @@ class Role:
             if verb == "reads" and self.reads_since_ms is not None:
                 yield f"reads {target} since {date_text(self.reads_since_ms)}{until}"
         if self.store_bytes is not None:
-            yield f"store {self.store_bytes / 10**6:g}MB"
+            yield f"store {self.store_bytes / 10**6:g}MB{until}"
         if self.dormant_after_ms is not None:
             yield f"dormant after {duration_text(self.dormant_after_ms)}"
 
@@ -105,12 +111,25 @@ class MeshRules:
         """The roles of a node, also those that have ended."""
         return [role for role in self.roles if role.has(node)]
 
+    def roles_at(self, node: str, now_ms: int) -> list[Role]:
+        """The roles of a node that have not ended."""
+        return [role for role in self.roles_of(node) if role.holds_at(now_ms)]
+
+    def publisher_under(self, name: str) -> Role | None:
+        """A role whose routes a node with this name would own, although the rules do not mean it to.
+
+        They mean it if `[nodes]` has exactly this name, or if the node has such a role itself.
+        """
+        owning = [role for role in self.roles if role.publishes_under(name)]
+        if any(name in role.nodes for role in self.roles) or any(role.has(name) for role in owning):
+            return None
+        return next(iter(owning), None)
+
     def grants_of(self, node: str, now_ms: int) -> list[GrantedRights]:
         """The grants that a node has to hold, beside that for the routes of its own name."""
         by_end: dict[int | None, list[Capability]] = {}
-        for role in self.roles_of(node):
-            if role.holds_at(now_ms):
-                by_end.setdefault(role.until_ms, []).extend(role.capabilities(node))
+        for role in self.roles_at(node, now_ms):
+            by_end.setdefault(role.until_ms, []).extend(role.capabilities(node))
         return [
             GrantedRights(capabilities, until_ms)
             for until_ms, allowed in by_end.items()
@@ -119,12 +138,12 @@ class MeshRules:
 
     def phrases_of(self, node: str, now_ms: int) -> list[str]:
         """What the roles of a node give it, in words."""
-        roles = (role for role in self.roles_of(node) if role.holds_at(now_ms))
+        roles = self.roles_at(node, now_ms)
         return list(dict.fromkeys(phrase for role in roles for phrase in role.phrases()))
 
-    def store_bytes(self, node: str) -> int | None:
-        """The largest `store` of a node's roles; None if none has one."""
-        sizes = (role.store_bytes for role in self.roles_of(node))
+    def store_bytes(self, node: str, now_ms: int) -> int | None:
+        """The largest `store` of a node's roles that have not ended; None if none has one."""
+        sizes = (role.store_bytes for role in self.roles_at(node, now_ms))
         return max((size for size in sizes if size is not None), default=None)
 
     def dormant_after_ms(self, node: str) -> int | None:

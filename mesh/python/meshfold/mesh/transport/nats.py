@@ -235,7 +235,7 @@ class NatsTransport:
             raise GrantDenied(
                 f"the server at {', '.join(self._urls)} takes no login of {self._name} any more:"
                 " it was retired, or this is the server of another mesh",
-                fix="ask who runs the mesh, and join anew with a token",
+                fix="ask who runs the mesh. To join anew with a token, move the node's folder away",
                 principal=self._name,
                 action="connect",
                 route="",

@@ -125,8 +125,15 @@ class Admissions:
         ]
 
     def check_name(self, name: str, node_pub: bytes) -> None:
-        """Raise `ConfigError` if another member has the name."""
+        """Raise `ConfigError` if another member has the name, or if the rules give its routes to other nodes."""
         self._control.members.check_free(name, node_pub)
+        role = self._control.rules.current.publisher_under(name)
+        if role is not None:
+            raise ConfigError(
+                f"a node named {name} would own {name}/>, where the role {role.name} publishes",
+                fix=f'choose another name. If it is meant to, write "{name}" under [nodes] in rules.toml',
+                item=name,
+            )
 
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
         """Return the identity records of the voters, and their list."""

@@ -72,7 +72,7 @@ class Control:
         self._elections = ElectionHandlers(me.context, me.keys, trust, responder, elections)
         RosterHandlers(me.clock, trust.book, responder, elections)
         self.authority = authority
-        self.rules = RulesLog(log, is_open=authority.is_open)
+        self.rules = RulesLog(log, me.clock, is_open=authority.is_open)
         self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority, self.rules)
         self.dormancy = Dormancy(me.clock, trust, log, self.rules)
         self.held_rights = HeldRights(me.clock, log, lambda: policy_store.record.revoked, self._is_renewed)

@@ -147,6 +147,11 @@ class RuleHandlers:
         if len(temporary) > TEMPORARY_MAX:
             notes.append(f"{len(temporary) - TEMPORARY_MAX} more temporary grants are not listed")
         members = [difference.member.name for difference in differences]
+        notes += [
+            f"the member {name} owns {name}/> by its name, also where the role {role.name} publishes"
+            for name in members
+            if (role := rules.publisher_under(name)) is not None
+        ]
         patterns = (
             ".".join(path if len(path) == DEPTH else (*path, ">")) for path in rotated_paths(differences)
         )

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Final
+import math
+from typing import Final, NamedTuple
 
 import msgspec
 
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import VersionConflict
+from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.protocol.rules import Revision
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.rules import NO_RULES, GrantedRights, MeshRules, parse_rules
@@ -23,20 +25,31 @@ NAMES_MAX: Final = 16_384
 SMALL_SHARE_PARTS: Final = 64
 
 
+class _Share(NamedTuple):
+    """What the roles of a node say about the store."""
+
+    #: if not, it gets only the small share
+    is_trusted: bool
+    size_bytes: int | None
+    #: when the first of its roles ends
+    until_ms: float
+
+
 class RulesLog:
     """The rules, as far as this voter has applied the log.
 
     :param is_open: whether the mesh is open, so that a node needs no role to read, to lead and to store
     """
 
-    def __init__(self, log: RaftLog, *, is_open: bool) -> None:
+    def __init__(self, log: RaftLog, clock: HybridClock, *, is_open: bool) -> None:
         self._log = log
+        self._clock = clock
         self.is_open = is_open
         self._version = 0
         self._revision = Revision()
         self._rules = NO_RULES
-        #: by node: whether it has a role, and its `store`
-        self._shares: dict[str, tuple[bool, int | None]] = {}
+        #: by node
+        self._shares: dict[str, _Share] = {}
         #: counts the grants that were written while the rules changed, so that they are compared with them again
         self.late_grants = 0
 
@@ -80,12 +93,17 @@ class RulesLog:
     def store_limit_bytes(self, node: str, pool_bytes: int) -> tuple[int, bool]:
         """Return how much of the store the rules let a node use, and whether a role says so. Called for each stored message."""
         rules = self.current
-        if node not in self._shares:
+        now_ms = self._clock.now_ms()
+        share = self._shares.get(node)
+        if share is None or now_ms >= share.until_ms:
             if len(self._shares) >= NAMES_MAX:
                 self._shares.clear()
-            trusted = self.is_open or node.startswith(LINK_PREFIX) or bool(rules.roles_of(node))
-            self._shares[node] = trusted, rules.store_bytes(node)
-        trusted, size_bytes = self._shares[node]
-        if size_bytes is not None:
-            return size_bytes, True
-        return (pool_bytes if trusted else pool_bytes // SMALL_SHARE_PARTS), False
+            roles = rules.roles_at(node, now_ms)
+            share = self._shares[node] = _Share(
+                is_trusted=self.is_open or node.startswith(LINK_PREFIX) or bool(roles),
+                size_bytes=rules.store_bytes(node, now_ms),
+                until_ms=min((role.until_ms or math.inf for role in roles), default=math.inf),
+            )
+        if share.size_bytes is not None:
+            return share.size_bytes, True
+        return (pool_bytes if share.is_trusted else pool_bytes // SMALL_SHARE_PARTS), False

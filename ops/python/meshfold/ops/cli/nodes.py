@@ -71,6 +71,8 @@ def approve(call: Invocation, node: Which) -> None:
 def retire(call: Invocation, node: Which) -> None:
     """End a membership: its grants, leases and consumers end, and the keys it had are replaced. There is no way back.
 
+    Events that the node has recorded and not sent are never accepted. If you need them, let it send them first.
+
     Example: meshfold node retire edge-1
     """
 
@@ -84,6 +86,7 @@ def retire(call: Invocation, node: Which) -> None:
         call.run(lambda asking: asking.admin.change_policy(MEMBER_RETIRE, WhichMember(node), done)),
         lambda answer: [
             f"{answer.name} {answer.id} is retired; policy epoch {answer.policy_epoch}",
+            "events that it had recorded and not sent will not be accepted",
             *(
                 f"a token can admit it again; to end that: meshfold invite --withdraw {token[:16]}"
                 for token in answer.tokens

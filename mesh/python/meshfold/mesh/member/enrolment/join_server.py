@@ -66,7 +66,7 @@ class Registry(Protocol):
         ...
 
     def check_name(self, name: str, node_pub: bytes) -> None:
-        """Raise `ConfigError` if another member has the name."""
+        """Raise `ConfigError` if the node may not have the name."""
         ...
 
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
