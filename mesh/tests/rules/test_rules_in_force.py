@@ -166,6 +166,18 @@ async def test_no_node_joins_under_the_name_of_an_owner_that_others_publish_as(
     await mesh.start("line-7")
 
 
+async def test_a_node_that_has_missed_the_news_of_its_role_is_told_again(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    stranger = await mesh.start("stranger")
+    grants = len(parts_of(stranger).me.grants)
+    with mesh.pause("stranger"):
+        await mesh.advance(4)
+        await mesh.apply(RULES.replace('panel = ["panel"]', 'panel = ["stranger"]'))
+    await mesh.until(lambda: len(parts_of(stranger).me.grants) > grants, 10)
+
+
 @pytest.mark.mesh(voters=("a", "b", "c"))
 async def test_a_right_that_is_taken_away_ends_with_its_keys_and_the_others_are_not_interrupted(
     simulated_mesh: SimulatedMesh,

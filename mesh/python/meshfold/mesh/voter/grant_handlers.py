@@ -11,6 +11,7 @@ import contextlib
 from collections.abc import Mapping
 from typing import Final
 
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import (
     ConfigError,
     FrameRejected,
@@ -112,6 +113,8 @@ class GrantHandlers:
         self._held_rights = control.held_rights
         #: held while a grant is revoked, so that it is not issued again meanwhile
         self.revoking = asyncio.Lock()
+        #: tags of the members whose grants have changed, and that have neither heard of it nor fetched them since
+        self._unnotified: dict[bytes, None] = {}
         self._challenges = Challenges(me.context.cluster, me.keys.node_pub)
         # Every voter answers `challenge`, because a proof of possession is made for one voter.
         responder.serve(CHALLENGE, self.challenge)
@@ -175,6 +178,7 @@ class GrantHandlers:
             sender = trust.directory.admit(renewed.identity)
         await self.note_renewable(renewed.grants)
         await self._members.note(sender)
+        self._unnotified.pop(sender.tag, None)
         # A grant may have ended while the log was written.
         valid = self._store.grants_with_keys(sender.tag)
         if not valid:
@@ -311,14 +315,21 @@ class GrantHandlers:
         )
 
     async def notify(self, tag: bytes) -> None:
-        """Have a node whose grants have changed fetch them and a new login, if it is alive."""
+        """Have a node whose grants have changed fetch them and a new login. If it does not answer, `notify_again` repeats that."""
         directory = self._trust.directory
         holder = directory.lookup(tag)
         if holder is not None and self._me.is_ours(holder):
             await self._responder.answer_self(GRANTED, NOTHING)
-        elif holder is not None and directory.alive(tag):
-            with contextlib.suppress(MeshfoldError):
-                await self._requester.ask(holder, GRANTED, NOTHING)
+        elif holder is not None:
+            self._unnotified[tag] = None
+            if directory.alive(tag):
+                with contextlib.suppress(MeshfoldError):
+                    await self._requester.ask(holder, GRANTED, NOTHING)
+                    self._unnotified.pop(tag, None)
+
+    async def notify_again(self) -> None:
+        """Notify the members that were not reached, and are alive now. Call it regularly."""
+        await all_of(self.notify(tag) for tag in list(self._unnotified) if self._trust.directory.alive(tag))
 
     def _opens(self, pattern: str) -> Opens:
         """Which past events a grant of this pattern opens: those since the current epoch of its key tree node began."""

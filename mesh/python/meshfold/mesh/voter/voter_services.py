@@ -104,6 +104,7 @@ class VoterServices:
             me, trust, sealing.opener, responder, parts.bridges, control.members, self.expected, clock_check
         )
         grants = GrantHandlers(me, trust, sealing.opener, requester, responder, leader, control)
+        self._grants = grants
         MemberHandlers(me, trust, leader, control, grants.revoking)
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
         RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)
@@ -172,6 +173,7 @@ class VoterServices:
             problem="the grants do not follow the rules",
             quiet=TRANSIENT,
         )
+        scope.every("new grants", EXPIRY_S, self._grants.notify_again)
         scope.every("consumers", EXPIRY_S, self.store.consumer_check.run_if_due, quiet=TRANSIENT)
         BackupSchedule(self._parts.me, self._parts.trust).start(scope)
         scope.every("join tokens", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
