@@ -123,15 +123,20 @@ async def test_an_idle_node_writes_nothing(mesh: LocalMesh, monkeypatch: pytest.
         for session in tags.values():
             await session.records.audit.flush()
         monkeypatch.setattr(os, "fsync", lambda file: written.append(traceback.format_stack(limit=5)[0]))
-        last = parts_of(hub).trust.directory.last(parts_of(edge).me.identity.tag)
-        assert last is not None
 
-        def later() -> bool:
-            now = parts_of(hub).trust.directory.last(parts_of(edge).me.identity.tag)
-            return now is not None and now.counter > last.counter + 4
+        def heartbeats() -> int:
+            last = parts_of(hub).trust.directory.last(parts_of(edge).me.identity.tag)
+            assert last is not None
+            return last.counter
 
-        await until(later)
-        await parts_of(edge).records.audit.flush()
+        # The voter writes for a moment after the start, to record that the nodes have appeared.
+        for _ in range(5):
+            written.clear()
+            enough = heartbeats() + 5
+            await until(lambda enough=enough: heartbeats() >= enough)
+            await parts_of(edge).records.audit.flush()
+            if not written:
+                break
         assert written == []
 
 

@@ -15,6 +15,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from logins import READING, SECRET, WAIT_S, authority_of, client_of, joined, refused
 from mesh_states import NOBODY_ANSWERS
+from meshfold.core import Action
 from meshfold.core.errors import FrameRejected, GrantDenied, TransportTimeout
 from meshfold.core.ports import TransportEvent
 from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
@@ -130,13 +131,13 @@ async def test_who_lost_its_last_grant_goes_on_to_ask_over_the_connection_it_has
 
 
 def again(mesh: LocalMesh, folder: MemberFolder) -> Grant:
-    """A further grant of the issuer for the guest."""
+    """A further grant of the issuer for the guest. With the same rights, it would count as a copy of the first."""
     from meshfold.security import Capability
 
     now_ms = time.time_ns() // 1_000_000
     return authority_of(mesh).issuer.issue_grant(
         folder.enrolment().identity.node_pub,
-        (Capability(READING, SECRET.address),),
+        (Capability(READING | Action.DEBUG_READ, SECRET.address),),
         not_before_ms=now_ms,
         not_after_ms=now_ms + 3_600_000,
         policy_epoch=0,
