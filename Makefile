@@ -15,8 +15,8 @@ ARGS ?=
 help:
 	echo 'make up ARGS="..."    run a complete encrypted mesh on this machine (ARGS are those of "meshfold up")'
 	echo 'make test             run the Rust and Python tests'
-	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, namespaces, a container, a browser'
-	echo 'make soak             run chaos, kills, the life test and fuzzing, and the tests that start dozens of processes'
+	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, a container, a browser'
+	echo 'make soak             run chaos, kills, the life test and fuzzing, and the longest tests'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
 	echo 'make lint             check format, lints and generated lists; takes seconds, and builds nothing'
 	echo 'make check            the same, and Clippy, types and layers'

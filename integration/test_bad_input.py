@@ -86,6 +86,7 @@ def test_what_cannot_be_used_is_one_line_and_exit_code_two(
     assert list(tmp_path.iterdir()) == [], "it left something behind"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("path", ["~", "~/state", "$HOME/x", "a$b"])
 def test_a_path_that_the_shell_should_have_replaced_is_refused(
     meshfold: Callable[..., Any], tmp_path: Path, path: str
@@ -116,6 +117,7 @@ def test_a_folder_with_other_files_and_what_is_no_folder_are_refused(
     assert file.read_text() == "mine"
 
 
+@pytest.mark.soak
 def test_a_secret_on_the_command_line_is_refused_and_not_repeated(meshfold: Callable[..., Any]) -> None:
     answer = meshfold("join", "--dir", "j", "mfj1_c2VjcmV0")
     refused(answer, 2, "--token-file")
@@ -175,6 +177,7 @@ def disk(tmp_path: Path) -> Iterator[Callable[..., Path]]:
         subprocess.run(["umount", "--lazy", str(path)], check=True)
 
 
+@pytest.mark.soak
 @pytest.mark.covers("HF1")
 def test_a_full_disk_is_one_line_and_the_state_is_usable_once_there_is_room(
     meshfold: Callable[..., Any], disk: Callable[..., Path]

@@ -21,7 +21,7 @@ from machines import RUN_S, Machine, wait_for
 from meshfold.mesh.node.apps.host_sampler import routes_of
 from meshfold.mesh.transport.broker import find_server
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 BROKER = "10.77.0.1"
 HUB = "10.77.0.2"

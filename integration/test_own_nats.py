@@ -166,7 +166,6 @@ def test_tls_asked_of_a_plaintext_server_is_refused(tmp_path: Path, started: lis
     assert "no fallback to plaintext" in refused.stderr
 
 
-@pytest.mark.slow  # This one also runs in CI.
 def test_a_cluster_that_loses_the_server_everyone_uses_carries_on(tmp_path: Path, started: list[Any]) -> None:
     base = 'server_name: "n{n}"\ncluster {{ name: "plant", listen: "127.0.0.1:-1"{routes} }}\n'
     servers = [Server(tmp_path / "n1", base.format(n=1, routes=""))]

@@ -256,6 +256,7 @@ def test_ctrl_c_at_any_moment_of_the_start_leaves_nothing(
     assert code in (0, 130) or (children == 0 and code in (1, -signal.SIGINT))
 
 
+@pytest.mark.soak
 def test_ctrl_c_of_a_terminal_reaches_up_alone(up: Callable[..., Any], until: Callable[..., Any]) -> None:
     """`up` stops its child processes in order. They do not receive the signal of the terminal themselves."""
     process = up()
@@ -267,6 +268,7 @@ def test_ctrl_c_of_a_terminal_reaches_up_alone(up: Callable[..., Any], until: Ca
     assert code == 0, process.errors()
 
 
+@pytest.mark.soak
 def test_up_dies_with_its_children_on_sigkill(up: Callable[..., Any], until: Callable[..., Any]) -> None:
     process = up()
     until(lambda: len(process.children()) >= 4, "all children")
@@ -288,7 +290,7 @@ def test_up_dies_with_its_children_on_sigkill(up: Callable[..., Any], until: Cal
         (["up", "--dir", "/proc/no-such-place"], "/proc/no-such-place"),
     ],
 )
-@pytest.mark.slow
+@pytest.mark.soak
 def test_bad_input_is_one_line_and_exit_code_two(
     up: Callable[..., Any], arguments: list[str], names: str
 ) -> None:

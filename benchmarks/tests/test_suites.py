@@ -19,7 +19,7 @@ def test_the_cases_of_the_benchmark_work(tmp_path: Path, monkeypatch: pytest.Mon
     assert DURABLE_FIGURES[0].run(True) > 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_quick_run_prints_one_document() -> None:
     command = [sys.executable, "-m", "benchmarks", "local", "--quick", "--json"]
     document = json.loads(subprocess.check_output(command, cwd=ROOT))

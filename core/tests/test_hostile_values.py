@@ -242,6 +242,7 @@ def test_binary_families_carry_nan_and_infinities(number: float) -> None:
         json.dumps(schema.plain(back), allow_nan=False)
 
 
+@pytest.mark.soak
 @settings(max_examples=400, deadline=None)
 @given(
     st.recursive(

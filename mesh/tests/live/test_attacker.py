@@ -266,7 +266,7 @@ class Attacker:
         return opened
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_ten_thousand_attempts_read_nothing_and_change_nothing(mesh: LocalMesh) -> None:
     seed = random.randrange(2**32)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:

@@ -169,7 +169,7 @@ def another(mesh: Mesh) -> JoinToken:
 
 
 @pytest.mark.parametrize("seed", range(100))
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_broker_that_owns_the_wire_cannot_join_nor_pass_for_the_mesh(
     mesh: Mesh, tmp_path: Path, seed: int
 ) -> None:

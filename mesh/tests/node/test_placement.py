@@ -427,6 +427,7 @@ def check_series(nodes: Nodes, series: int) -> None:
                 cast("Keeping", one).stops = True
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(max(300, 10 * SERIES))
 @pytest.mark.parametrize("first", range(0, SEEDS // SERIES, SERIES_IN_A_MESH))
 @pytest.mark.covers("R45")

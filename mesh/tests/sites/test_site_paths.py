@@ -323,6 +323,7 @@ async def test_entries_that_are_lost_before_a_voter_has_counted_them_are_stored_
             assert values(await arrivals(bergen, 2)) == [1, 2]
 
 
+@pytest.mark.soak
 async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attempts(
     tmp_path: Path, relay: str
 ) -> None:

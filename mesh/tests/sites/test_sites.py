@@ -141,7 +141,7 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
             await eventually(lambda: events[-1].value == 4)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_newest_first_sends_large_events_backwards_and_skips_replaced_values(
     tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -298,7 +298,7 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
     assert (row.result, row.events[0].why) == ("differs", "damaged")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_commands_print_json_and_a_killed_end_resumes(tmp_path: Path, relay: str) -> None:
     async with site(tmp_path, "oslo") as oslo, site(tmp_path, "bergen") as bergen, oslo.node("edge") as edge:
         token = str(tmp_path / "token")

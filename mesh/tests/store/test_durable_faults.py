@@ -540,7 +540,7 @@ async def stores_a_payload(owner: Node, reader: Node, folder: Path) -> None:
     assert (await reader.graph.payloads.aopen(event)).value == b"scan"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_work_is_taken_over_while_the_leader_of_the_stream_dies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -613,7 +613,7 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
         await shared.close()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("damage", ["flipped bit", "flipped bit, no reader", "truncated", "deleted stream"])
 async def test_a_damaged_store_is_noticed_and_refilled(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, damage: str

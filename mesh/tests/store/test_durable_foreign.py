@@ -77,7 +77,7 @@ async def losses(hub: Node) -> int:
     return (await hub.query(DURABLE_STORE, NOTHING, node=hub.name)).losses
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "subject",
     [

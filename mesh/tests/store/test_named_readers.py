@@ -68,6 +68,7 @@ async def test_an_event_for_which_an_operator_raises_becomes_a_dead_letter(
     assert results[198:] == [50, 151]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("contract", CONTRACTS)
 @pytest.mark.parametrize("how", ["plain", "async"])
 async def test_a_slow_observer_gets_through_a_backlog_although_it_is_killed(

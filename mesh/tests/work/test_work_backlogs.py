@@ -29,6 +29,7 @@ def sleeping(seconds: Callable[[int], float]) -> Callable[[int], int]:
     return slow
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("count", "seconds"),
     [(3000, lambda number: 0.001), (4, lambda number: 7.0), (1500, lambda number: 0.05 * (number > 1440))],

@@ -16,10 +16,10 @@ from testing.tests.life.known_failures import KNOWN_FAILURES, remaining_actions
 from testing.tests.life.life import Life
 
 ROOT: Final = Path(__file__).parents[3]
-#: With the known failures, these take about three minutes of one core.
-QUICK_SEEDS: Final = range(1, 4)
-SLOW_SEEDS: Final = range(4, 19)
-REPEATED_SEEDS: Final = "6..8"
+#: These take about a minute of one core. `make soak` runs many more.
+QUICK_SEEDS: Final = range(1, 3)
+SLOW_SEEDS: Final = range(3, 9)
+REPEATED_SEEDS: Final = "6..7"
 
 
 def check(life: Life) -> None:
