@@ -298,6 +298,20 @@ class SimulatedMesh:
         copy.app = original.app
         shutil.copytree(original.folder, copy.folder)
 
+    def add_replicas(self, who: Who, *machines: str) -> None:
+        """Add processes that open a stopped node with `replicas=True`. They share its folder, and have its app.
+
+        :param machines: the names by which `start`, `kill` and the faults know them
+        :raises WiringError: if the node runs, or a name is taken
+        """
+        member = self._node_program(who)
+        _check_stopped(member)
+        for machine in machines:
+            replica = self._add_node(machine, member.folder)
+            replica.name = member.name
+            replica.app = member.app
+            replica.is_replica = True
+
     # Time
 
     @property

@@ -110,6 +110,8 @@ class NodeProgram(Program):
         self.app: App = load_app(None, [])
         #: the token with which it joins, if its folder has no identity
         self.token = ""
+        #: whether it runs as one of several replicas
+        self.is_replica = False
         #: the nodes of all its processes
         self.nodes: list[Node] = []
 
@@ -122,7 +124,7 @@ class NodeProgram(Program):
         if not (self.folder / "context.json").exists() and not (self.folder / "member.json").exists():
             await join(self.token, self.folder, wait_s=math.inf)
         context, _ = find_mesh(None, None, {"dir": str(self.folder)})
-        node = Node(self.name, context, wait_s=math.inf)
+        node = Node(self.name, context, wait_s=math.inf, replicas=self.is_replica)
         self.nodes.append(node)
         await run_node(node, self.app, on_ready=self._on_ready)
 

@@ -200,6 +200,7 @@ class FolderLock:
                 f"the state directory {self._folder} is in use by another {self._what}",
                 fix=self._fix,
                 item=str(self._folder),
+                in_use=True,
             ) from None
         self._file = file
         register_after_fork(self)

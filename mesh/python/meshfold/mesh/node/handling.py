@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
 from meshfold.core import Event, Retry, Route
 from meshfold.core.durations import Duration
@@ -13,6 +14,11 @@ from meshfold.core.model.route import check_route
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.node.declaring import Declares
+
+if TYPE_CHECKING:
+    from meshfold.mesh.live.handler_spec import HandlerSpec
+    from meshfold.mesh.node.session import Session
+    from meshfold.mesh.store.options import ReadOptions
 
 __all__ = ("Handler", "HandlesEvents")
 
@@ -84,6 +90,18 @@ class _Options(TypedDict, total=False):
 class HandlesEvents(Declares):
     """The part of `Node` that has its handlers."""
 
+    @abstractmethod
+    def _run_handler(
+        self,
+        session: Session,
+        r: Route[Any],
+        spec: HandlerSpec,
+        options: ReadOptions | None,
+        *,
+        is_durable: bool,
+    ) -> Bridge:
+        """Start a handler, as `Session.run_handler` does."""
+
     @overload
     def on(
         self, r: Route[T], *, batch: None = None, **options: Unpack[_Options]
@@ -116,6 +134,7 @@ class HandlesEvents(Declares):
         error the event is tried again, while other keys go on until about 4,096 events wait. If the function raises `Rejected`, or
         `retry` is used up, the event becomes a dead letter: see `meshfold reader show`. After a crash, events can come twice.
         On a live route a failure is counted, and a handler that is too slow loses the oldest events, which are counted, too.
+        Of several replicas, one at a time runs the handlers.
 
         :param concurrency: how many calls may run at once, up to 1,024. Above 1, events without a key have no order
         :param retry: how often an event is tried again. None: for ever on a durable route, with pauses from 0.1 to 30 seconds, and
@@ -144,7 +163,7 @@ class HandlesEvents(Declares):
             stored = None if is_live else options
             run = self._declare(
                 f"the handler {spec.name}",
-                lambda session: session.run_handler(r, spec, stored, is_durable=is_durable),
+                lambda session: self._run_handler(session, r, spec, stored, is_durable=is_durable),
             )
             return Handler(function, spec.name, run)
 

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import dataclasses
 import os
-from collections.abc import Callable, Iterable, Sequence
+import weakref
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
@@ -48,8 +52,11 @@ from meshfold.mesh.rpc.write_client import WriteAnswer
 from meshfold.mesh.telemetry import TelemetrySettings
 
 if TYPE_CHECKING:
+    from meshfold.mesh.live.handler_spec import HandlerSpec
     from meshfold.mesh.node.administration import Administration
     from meshfold.mesh.node.network_host import NetworkHost
+    from meshfold.mesh.node.replica import Replica
+    from meshfold.mesh.store.options import ReadOptions
     from meshfold.mesh.transport import Login
 
 __all__ = ("Node",)
@@ -94,6 +101,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         needs_keys: bool = True,
         wait_s: float | None = None,
         health_listen: str | None = None,
+        replicas: bool = False,
     ) -> None:
         super().__init__()
         self._name = name
@@ -118,14 +126,50 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         self._scope: CancelScope | None = None
         self._thread: LoopThread | None = None
         self._enrolment = find_enrolment(context, name)
-        self._graph = Graph(name=name, producer=self._enrolment.identity.tag, incarnation=os.urandom(8))
+        self._replica = self._claim_replica() if replicas else None
+        keys = self._enrolment.keys if self._replica is None else self._replica.folder.keys
+        self._graph = Graph(name=name, producer=keys.tag, incarnation=os.urandom(8))
         register_after_fork(self)
+
+    def _claim_replica(self) -> Replica:
+        """Become a replica of the member. The enrolment of the replica follows when the node is entered."""
+        from meshfold.mesh.node.replica import Replica
+
+        telemetry = self._telemetry
+        self._telemetry = dataclasses.replace(telemetry, service=telemetry.service or self._name)
+        run_node = partial(Node._run_beside, telemetry=self._telemetry, wait_s=self._wait_s)
+        replica = Replica(self._enrolment, self._context, run_node)
+        weakref.finalize(self, replica.folder.claim.release)
+        self._name = replica.name
+        self._context = replica.context
+        return replica
+
+    @staticmethod
+    @contextlib.asynccontextmanager
+    async def _run_beside(name: str, context: Context, **options: Any) -> AsyncGenerator[Session]:
+        """Run a further node in this event loop."""
+        async with Node(name, context, **options) as node:
+            yield node._running()
+
+    def _run_handler(
+        self,
+        session: Session,
+        r: Route[Any],
+        spec: HandlerSpec,
+        options: ReadOptions | None,
+        *,
+        is_durable: bool,
+    ) -> Bridge:
+        if self._replica is None:
+            return session.run_handler(r, spec, options, is_durable=is_durable)
+        return self._replica.handlers.add(session, r, spec, options, is_durable=is_durable)
 
     @classmethod
     def open(
         cls,
         name: str | None = None,
         *,
+        replicas: bool = False,
         context: str | Path | None = None,
         config: str | Path | None = None,
         nats: str | None = None,
@@ -142,6 +186,9 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         A node does not work after a fork: in the child every use of it and its graph raises `WiringError`.
 
         :param name: the node's name; None takes the name of the joined node, else `operator`
+        :param replicas: whether several processes may run under this name from one folder, as the workers of a web server do.
+            Each has its own keys and outbox, and the member's rights. One at a time runs the handlers. The first start of each
+            needs the voters
         :param context: a context file or the name of a mesh; None takes `state_dir`, else `MESHFOLD_CONTEXT`, else the one
             mesh that runs on this machine
         :param config: a `meshfold.toml`; None takes `MESHFOLD_CONFIG`. One in the working directory is not read unless it is named
@@ -165,6 +212,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
             telemetry=telemetry,
             wait_s=wait,
             health_listen=chosen.health_listen,
+            replicas=replicas,
         )
 
     @property
@@ -174,13 +222,13 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
 
     @property
     def name(self) -> str:
-        """The node's name."""
-        return self._name
+        """The node's name. For a replica it is that of its member; commands show it with a suffix, as `shop~1a2b3c4d`."""
+        return self._name if self._replica is None else self._replica.member
 
     @property
     def id(self) -> str:
         """Hex of the node's 8-byte tag. It is the same after a restart."""
-        return self._enrolment.identity.tag.hex()
+        return self._graph.producer.hex()
 
     @property
     def incarnation(self) -> str:
@@ -627,19 +675,23 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         self._loop = asyncio.get_running_loop()
         scope = self._scope = CancelScope()
         self._serve_health(self._loop)
-        session = Session(
-            self._name,
-            self._context,
-            self._enrolment,
-            self._graph,
-            self._telemetry,
-            quiet=self._quiet,
-            fail=scope.cancel,
-        )
-        self._session = session
         try:
+            if self._replica is not None:
+                self._enrolment = await self._replica.prepare()
+            session = Session(
+                self._name,
+                self._context,
+                self._enrolment,
+                self._graph,
+                self._telemetry,
+                quiet=self._quiet,
+                fail=scope.cancel,
+            )
+            self._session = session
             is_command = self._quiet or not self._stays
             await session.start(self._wait_s, needs_keys=self._needs_keys, is_command=is_command)
+            if self._replica is not None:
+                self._replica.start(session)
             self._start_declarations(session)
         except BaseException as error:
             await self._end(type(error))
@@ -669,6 +721,8 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
             if session is not None:
                 await session.close()
         finally:
+            if self._replica is not None and self._declarations is None:
+                self._replica.folder.claim.release()
             leave = self._leave_health
             self._leave_health = None
             if leave is not None:

@@ -14,6 +14,7 @@ from meshfold.core import Route
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.live import Bridge
+from meshfold.mesh.protocol.replicas import member_of
 
 if TYPE_CHECKING:
     from meshfold.mesh.node.node import Node
@@ -56,6 +57,12 @@ class Pipes:
         with self._lock:
             shared = [route for route in outputs if not is_private(route)]
             read = [route for route in inputs if not is_private(route) and route.address not in self._written]
+            if shared and read and member_of(session.me.name) != session.me.name:
+                raise WiringError(
+                    f"each replica would publish every result on {shared[0].text}",
+                    fix="install the pipeline in a `node.singleton`, which runs in one of them",
+                    item=shared[0].text,
+                )
             for route in read:
                 session.trust.require(Action.META_READ, route)
                 if outputs:

@@ -362,6 +362,11 @@ class Session:
             self.bridge_factory.rule,
         )
 
+    @property
+    def handler_scope(self) -> Scope:
+        """The scope of the handlers. It closes before the routes that they publish on."""
+        return self._stages.handlers
+
     @cached_property
     def calls(self) -> Calls:
         """The calls that this node serves and makes."""

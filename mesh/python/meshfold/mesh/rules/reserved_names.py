@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshfold.core.errors import ConfigError
+from meshfold.mesh.protocol.replicas import member_of
 
 __all__ = ("RESERVED_NAMES", "refuse_reserved_name")
 
@@ -21,6 +22,12 @@ def refuse_reserved_name(name: str) -> None:
 
     :raises ConfigError: if it is reserved
     """
+    if member_of(name) != name:
+        raise ConfigError(
+            f"a node cannot be named {name!r}, because it would be a replica of {member_of(name)}",
+            fix="choose another name",
+            item=name,
+        )
     if name in RESERVED_NAMES:
         raise ConfigError(
             f"a node cannot be named {name!r}, because it would own {RESERVED_NAMES[name]}",

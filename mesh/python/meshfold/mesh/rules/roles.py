@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from meshfold.core import escape_token
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.durations import duration_text
+from meshfold.mesh.protocol.replicas import member_of
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.rules.verbs import ADMIN, SELF, Verb, capabilities_of
 from meshfold.security.capability import Capability, covers
@@ -108,8 +109,8 @@ class MeshRules:
     notes: tuple[str, ...] = ()
 
     def roles_of(self, node: str) -> list[Role]:
-        """The roles of a node, also those that have ended."""
-        return [role for role in self.roles if role.has(node)]
+        """The roles of a node, also those that have ended. A replica has those of its member."""
+        return [role for role in self.roles if role.has(member_of(node))]
 
     def roles_at(self, node: str, now_ms: int) -> list[Role]:
         """The roles of a node that have not ended."""
@@ -129,7 +130,7 @@ class MeshRules:
         """The grants that a node has to hold, beside that for the routes of its own name."""
         by_end: dict[int | None, list[Capability]] = {}
         for role in self.roles_at(node, now_ms):
-            by_end.setdefault(role.until_ms, []).extend(role.capabilities(node))
+            by_end.setdefault(role.until_ms, []).extend(role.capabilities(member_of(node)))
         return [
             GrantedRights(capabilities, until_ms)
             for until_ms, allowed in by_end.items()

@@ -1,6 +1,7 @@
 """`EarlierOutboxes`: sends what earlier runs of a node have left in their outboxes.
 
-`Node.publish` shares a route when it is first used, which the next run may never do. So such routes are noted on the disk.
+`Node.publish` shares a route when it is first used, which the next run may never do. So routes that are declared as durable
+are noted on the disk, and all that a replica stores.
 
 Invariants
 - A route is noted before its first event is written.
@@ -20,6 +21,7 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.model.route import Secrecy
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.protocol.replicas import member_of
 from meshfold.mesh.protocol.store import Retention
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.downstream import poll_until
@@ -84,7 +86,8 @@ class EarlierOutboxes:
         self._shared.add(route.address)
         if (scope := self._sending.pop(route.address, None)) is not None:
             await scope.close()
-        if route.is_durable and options.token is None:
+        is_replica = member_of(self._me.name) != self._me.name
+        if (route.is_durable or is_replica) and options.token is None:
             await self._note(route, options)
 
     async def _note(self, route: Route[Any], options: ShareOptions) -> None:

@@ -106,6 +106,16 @@ class LazyStore:
         """See `StoredPayloads.fetch`."""
         return await self.routes.payloads.fetch(event, query, timeout_s)
 
+    async def wait_for_earlier_outboxes(self) -> None:
+        """See `EarlierOutboxes.wait_until_sent`."""
+        if self._routes is not None:
+            await self._routes.earlier.wait_until_sent()
+
+    async def wait_for_outputs(self) -> None:
+        """See `Committer.wait_for_outputs`."""
+        if self._routes is not None:
+            await self._routes.committer.wait_for_outputs()
+
     def interrupt(self) -> None:
         """Note that an exception or a cancellation ends the node."""
         if self._routes is not None:

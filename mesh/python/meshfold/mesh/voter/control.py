@@ -74,7 +74,7 @@ class Control:
         self.authority = authority
         self.rules = RulesLog(log, me.clock, is_open=authority.is_open)
         self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority, self.rules)
-        self.dormancy = Dormancy(me.clock, trust, log, self.rules)
+        self.dormancy = Dormancy(me.clock, trust, log, self.rules, self.members)
         self.held_rights = HeldRights(me.clock, log, lambda: policy_store.record.revoked, self._is_renewed)
         self.signing = signing
         responder.serve(GROUP_LEADER, self.group_leader)

@@ -16,7 +16,7 @@ from meshfold.mesh.base.durations import duration_text
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR, operator_of
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.problem import Problem, ProblemKind
-from meshfold.mesh.voter.member_registry import SEEN
+from meshfold.mesh.voter.member_registry import SEEN, MemberRegistry
 from meshfold.mesh.voter.rules_log import RulesLog
 from meshfold.security import Identity
 from meshfold.security.identity import utc
@@ -35,7 +35,10 @@ WAITING_MS: Final = 60_000
 class Dormancy:
     """When each member was last here, as far as one voter has applied the log."""
 
-    def __init__(self, clock: HybridClock, trust: MeshTrust, log: RaftLog, rules: RulesLog) -> None:
+    def __init__(
+        self, clock: HybridClock, trust: MeshTrust, log: RaftLog, rules: RulesLog, members: MemberRegistry
+    ) -> None:
+        self._members = members
         self._clock = clock
         self._trust = trust
         self._log = log
@@ -53,7 +56,8 @@ class Dormancy:
         return None if is_operator else limit_ms
 
     def _seen_ms(self, member: Identity) -> int:
-        """A member that has never asked was here when it joined."""
+        """A member that has never asked was here when it joined. A member and its replicas count as one."""
+        member = self._members.member_behind(member)
         saved = self._log.state.values.get(SEEN + member.tag.hex())
         return member.not_before_ms if saved is None else int(saved.value)
 
@@ -86,7 +90,9 @@ class Dormancy:
 
     async def approve(self, member: Identity) -> None:
         """Count the absence of a member from now on. Raises as the log."""
-        await self._log.put(SEEN + member.tag.hex(), b"%d" % self._clock.now_ms())
+        await self._log.put(
+            SEEN + self._members.member_behind(member).tag.hex(), b"%d" % self._clock.now_ms()
+        )
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem for each dormant member that asks to come back."""

@@ -73,7 +73,10 @@ class EarlierKeyHandlers:
         capabilities = [
             capability for grant in store.grants_with_keys(sender.tag) for capability in grant.capabilities
         ]
-        held = self._control.held_rights.of(sender.node_pub)
+        # A replica has had its rights for as long as its member.
+        member = self._control.members.member_behind(sender)
+        holders = dict.fromkeys((sender.node_pub, member.node_pub))
+        held = [right for holder in holders for right in self._control.held_rights.of(holder)]
         allowed = all(may_have(key_class, address, term, capabilities, held) for key_class in wanted)
         self._audit.note(
             sender.name, "earlier key", address.short, allowed, "" if allowed else "before its right"

@@ -74,6 +74,7 @@ from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.credential_renewal import GRANTS, is_revoked, logged_grants
 from meshfold.mesh.voter.former_issuers import copies_of
 from meshfold.mesh.voter.renewal_terms import FOR_EVER, RENEWABLE, RenewalTerms, logged_terms
+from meshfold.mesh.voter.replica_grants import ReplicaGrants
 from meshfold.security import Capability, Challenges, Grant, Identity, Link, Opener, tag_of
 from meshfold.security.grant import newest_generations
 from meshfold.security.identity import SKEW_MS
@@ -111,6 +112,7 @@ class GrantHandlers:
         self._rules = control.rules
         self._dormancy = control.dormancy
         self._held_rights = control.held_rights
+        self._replica_grants = ReplicaGrants(me.clock, control)
         #: held while a grant is revoked, so that it is not issued again meanwhile
         self.revoking = asyncio.Lock()
         #: tags of the members whose grants have changed, and that have neither heard of it nor fetched them since
@@ -168,6 +170,7 @@ class GrantHandlers:
         self._check_possession(sender, request)
         await self._members.note(sender)
         await self._dormancy.note_seen(sender)
+        await self.copy_to_replica(sender)
         self._store.named_routes[sender.tag] = [parse_address(route).text for route in request.routes]
         valid = await self._valid_grants(sender)
         if not valid and not self._is_entitled(sender):
@@ -285,6 +288,18 @@ class GrantHandlers:
             if grants and self._rules.revision != revision:
                 self._rules.late_grants += 1
 
+    async def copy_to_replica(self, node: Identity) -> None:
+        """Give a replica the grants of its member that the rules do not give. Do nothing for another node. Raises as the log."""
+        if not self._replica_grants.uncopied(node):
+            return
+        async with self.revoking:
+            for grant, terms in self._replica_grants.uncopied(node).items():
+                copy = self._replica_grants.copy(grant, node)
+                if terms is None:
+                    await self._note(copy)
+                else:
+                    await self.note_renewable({copy: terms})
+
     async def _note(self, grant: Grant) -> None:
         key = f"{GRANTS}{grant.hash.hex()}"
         if key not in self._log.state.values:
@@ -308,7 +323,11 @@ class GrantHandlers:
         opens = [
             self._opens(capability.pattern) for capability in grant.capabilities if capability.actions & KEYED
         ]
+        holder = self._members.by_tag(grant.tag)
+        replicas = [] if holder is None else self._members.replicas_of(holder)
         await self.notify(grant.tag)
+        if replicas:
+            await all_of(self.notify(replica.tag) for replica in replicas)
         return SignedChange(
             GrantIssued(grant.hash.hex(), record.policy_epoch, opens, grant.not_after_ms),
             record.encode(),
@@ -358,6 +377,7 @@ class GrantHandlers:
             )
         async with self.revoking:
             generations = self._renewal.generations(grant, self._members.by_tag(grant.tag))
+            generations += self._replica_grants.in_family(grant)
             now_ms = self._me.clock.now_ms()
             valid = {other.hash for other in generations if now_ms <= other.not_after_ms + SKEW_MS}
             record = await self._store.revoke(copies_of(self._log, {grant.hash, *valid}), grant)

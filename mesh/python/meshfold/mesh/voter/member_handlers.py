@@ -75,7 +75,7 @@ class MemberHandlers:
         return self._row(identity)
 
     async def retire(self, sender: Identity, request: WhichMember) -> SignedChange[RetiredMember]:
-        """Answer `member_retire`: revoke the key and every grant of a member.
+        """Answer `member_retire`: revoke the key and every grant of a member, and of its replicas.
 
         :raises ConfigError: if no member matches, several do, or it is a voter
         """
@@ -91,8 +91,10 @@ class MemberHandlers:
         # A client repeats a query that takes long. The second one waits for the first, and then has nothing to do.
         async with self._revoking:
             if not self._control.members.is_retired(identity.node_pub):
-                grants = await self._grants(identity)
-                await store.revoke([identity.node_pub, *(grant.hash for grant in grants)], None)
+                family = [identity, *self._control.members.replicas_of(identity)]
+                grants = [grant for node in family for grant in await self._grants(node)]
+                keys = [node.node_pub for node in family]
+                await store.revoke([*keys, *(grant.hash for grant in grants)], None)
         record = store.record
         tokens = InviteLog(self._control.log, self._control.authority).open_for(
             identity.name, self._me.clock.now_ms()

@@ -12,6 +12,7 @@ from typing import Final
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.known_voters import KnownVoters
+from meshfold.mesh.protocol.replicas import member_of
 from meshfold.security import Identity
 
 __all__ = ("LIVES", "PREFIX", "RESTORED", "RETIRED", "SEEN", "MemberRegistry")
@@ -61,6 +62,21 @@ class MemberRegistry:
             if text in saved.value and self._holds(identity := Identity.parse(saved.value), name):
                 return identity
         return None
+
+    def member_behind(self, node: Identity) -> Identity:
+        """The member of a replica. For any other node, and for a replica whose member is retired, the node itself."""
+        name = member_of(node.name)
+        return node if name == node.name else self.by_name(name) or node
+
+    def replicas_of(self, member: Identity) -> list[Identity]:
+        """The replicas of the member with this name that are not retired, as far as this voter has applied the log."""
+        text = f"{member.name}~".encode()
+        records = (saved.value for saved in self._log.state.snapshot(PREFIX).values() if text in saved.value)
+        return [
+            node
+            for node in map(Identity.parse, records)
+            if member_of(node.name) == member.name != node.name and not self.is_retired(node.node_pub)
+        ]
 
     def by_tag(self, tag: bytes) -> Identity | None:
         """The member with a tag, as far as this voter has applied the log."""

@@ -35,6 +35,7 @@ from meshfold.mesh.voter.issuer_renewal import IssuerRenewal
 from meshfold.mesh.voter.key_handlers import KeyHandlers
 from meshfold.mesh.voter.login_revoker import LoginRevoker
 from meshfold.mesh.voter.member_handlers import MemberHandlers
+from meshfold.mesh.voter.replica_handlers import ReplicaHandlers
 from meshfold.mesh.voter.restores import Restores
 from meshfold.mesh.voter.rule_grants import RuleGrants
 from meshfold.mesh.voter.rule_handlers import RuleHandlers
@@ -106,6 +107,7 @@ class VoterServices:
         grants = GrantHandlers(me, trust, sealing.opener, requester, responder, leader, control)
         self._grants = grants
         MemberHandlers(me, trust, leader, control, grants.revoking)
+        ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
         RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)
         leader.serve(SITE_VOUCH, lambda sender, query: self._sites(control).vouch(sender, query))

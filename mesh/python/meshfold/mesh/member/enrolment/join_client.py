@@ -27,7 +27,7 @@ from meshfold.security import CLOCK_MS_MAX, Grant, Identity, IssuerCertificate, 
 from meshfold.security.identity import utc
 from meshfold.security.join import JoinToken, check_answer_signature, new_body, open_answer, seal_request
 
-__all__ = ("JoinDocument", "join", "join_over")
+__all__ = ("JoinDocument", "join", "join_over", "save_membership")
 
 _log = get_logger("meshfold.mesh")
 #: The first requests time out sooner than `ASK_S`: only the leading voter answers, and there may be an election.
@@ -247,8 +247,17 @@ def _accept(
     grants = [Grant.parse(grant) for grant in document.grants]
     for grant in grants:
         grant.verify(cluster=token.cluster, roots=frozenset({trust.grant_root}), now_ms=now_ms)
+    return save_membership(folder, keys, document, url)
+
+
+def save_membership(folder: Path, keys: NodeKeys, document: JoinDocument, url: str | None) -> MemberFolder:
+    """Write what a voter has sent into the folder with the keys of a new node.
+
+    :param url: the server's URL, instead of the voter's
+    """
+    member = document.member
     write_private(folder / "identity", document.identity)
-    save_grants(folder, grants)
+    save_grants(folder, map(Grant.parse, document.grants))
     write_private(folder / "login.jwt", document.login_jwt.encode())
     if document.narrow_jwt:
         write_private(folder / "narrow.jwt", document.narrow_jwt.encode())

@@ -39,7 +39,8 @@ class RestartState:
         self.folder = folder
         #: changes files in the background; None for a node that changes nothing on disk
         self.writer: FileWriter | None = None
-        self._lock = FolderLock(
+        #: held by the process that runs as this node
+        self.lock = FolderLock(
             folder,
             "process that is this node",
             name="running",
@@ -51,7 +52,7 @@ class RestartState:
 
         :raises ConfigError: if another process does, or the folder cannot be used
         """
-        self._lock.acquire()
+        self.lock.acquire()
 
     def begin(
         self, keys: NodeKeys, cluster: bytes, incarnation: bytes, at_hlc: int
@@ -186,4 +187,4 @@ class RestartState:
         if self.writer is not None:
             self.writer.close()
             self.writer = None
-        self._lock.release()
+        self.lock.release()

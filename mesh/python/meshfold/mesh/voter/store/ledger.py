@@ -17,6 +17,7 @@ from meshfold.core.concurrency.tasks import all_of
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.protocol.replicas import member_of
 from meshfold.mesh.protocol.site_names import is_mirror
 from meshfold.mesh.protocol.store import Declared, Quota
 from meshfold.mesh.protocol.subjects import Subjects
@@ -109,8 +110,8 @@ class Ledger:
         return Quota(
             self.head.generation,
             self.counted.seq,
-            quotas.used[node],
-            quotas.limit_bytes(node),
+            quotas.used[member_of(node)],
+            quotas.limit_bytes(member_of(node)),
             quotas.credit_bytes,
         )
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from meshfold.core.concurrency.tasks import all_of
+from meshfold.mesh.protocol.replicas import member_of
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.voter.store.catalog import RouteRecord, StoreCatalog, StreamHead
@@ -66,14 +67,14 @@ class RouteUsages:
         return self._usages[address]
 
     def name_of(self, address: str, tag: bytes) -> str:
-        """The name of a writer of a route, under which it is charged."""
+        """The name of a writer of a route, under which it is charged. For a replica, that of its member."""
         if tag not in self._names:
             writer = self._catalog.writer(address, tag)
             if writer is None:
                 return tag.hex()
             if len(self._names) >= NAMES_MAX:
                 self._names.clear()
-            self._names[tag] = Identity.parse(writer.identity).name
+            self._names[tag] = member_of(Identity.parse(writer.identity).name)
         return self._names[tag]
 
     def add(self, address: str, tag: bytes, at: Anchor, size_bytes: int, events: int | None) -> None:

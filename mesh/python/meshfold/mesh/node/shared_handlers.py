@@ -1,0 +1,207 @@
+"""`SharedHandlers`: runs the handlers of a member in one of its replicas at a time.
+
+The replica that gets the lock also runs the member itself as a node, and gives it the handlers. So positions and dead letters stay in
+the member's folder and under its name, whichever process has them, and also if the member runs without replicas.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import inspect
+from collections.abc import Callable, Generator
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from meshfold.core import Route
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import Backoff
+from meshfold.core.errors import MeshfoldError, WiringError
+from meshfold.core.model.registry import Action
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.base.supervised import State
+from meshfold.mesh.live import Bridge
+from meshfold.mesh.live.handler_spec import HandlerSpec
+from meshfold.mesh.member.enrolment.replica_folder import replica_lock, try_lock
+from meshfold.mesh.store.lazy_store import LazyStore
+from meshfold.mesh.store.options import ReadOptions
+
+if TYPE_CHECKING:
+    from meshfold.mesh.node.session import Session
+
+__all__ = ("SharedHandlers",)
+
+#: Seconds between two attempts to take the handlers over.
+LOOK_S: Final = 0.5
+#: Looks after which it is a problem that the other replica does not run a handler.
+MISSED_MAX: Final = 20
+BACKOFF: Final = Backoff(1.0, 10.0)
+
+
+class _Finishing:
+    """Waits for what a handler has returned, and until what it has published is on the disk of its replica."""
+
+    def __init__(self, result: object, store: LazyStore) -> None:
+        self._result = result
+        self._store = store
+
+    def __await__(self) -> Generator[Any, None, None]:
+        result = self._result
+        while inspect.isawaitable(result):
+            result = yield from result.__await__()
+        yield from self._store.wait_for_outputs().__await__()
+
+
+class _SharedHandler(Bridge):
+    """A handler as one replica has it. It is ready at once while another replica runs the handlers."""
+
+    def __init__(
+        self, scope: Scope, route: Route[Any], start: Callable[[Session], Bridge], on_end: Callable[[], None]
+    ) -> None:
+        super().__init__(route, scope)
+        self._start = start
+        #: the newest run, and the node that has it
+        self._run: Bridge | None = None
+        self._member: Session | None = None
+        self._scope.defer(on_end)
+        self._scope.defer(self._close_run)
+
+    def run_on(self, member: Session) -> None:
+        """Handle events as the member, unless it does that already."""
+        if member is not self._member and not self._scope.closing:
+            try:
+                self._run = self._start(member)
+            except MeshfoldError as error:
+                self._fail(error)
+                self._scope.report("starting", f"a handler of {self.route.text} does not run: {error}")
+            else:
+                self._member = member
+                self._scope.clear("starting")
+                self._recover()
+
+    def stand_by(self) -> None:
+        """Note that this replica does not run the handlers."""
+        self._become_ready()
+
+    @property
+    def state(self) -> State:
+        """`starting`, `ready`, `failed` or `closed`."""
+        return self._state if self._run is None else self._run.state
+
+    async def _wait_ready(self, timeout_s: float) -> Self:
+        await super()._wait_ready(timeout_s)
+        if self._run is not None:
+            await self._run.ready(timeout_s)
+        return self
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """See `Handler.counters`. They are 0 while another replica runs the handlers."""
+        if self._run is None:
+            return {"handled": 0, "failed": 0, "waiting": 0, "dead_letters": 0, "given_up": 0, "dropped": {}}
+        return self._run.counters
+
+    async def _close_run(self) -> None:
+        if self._run is not None:
+            await self._run.close()
+
+
+class SharedHandlers:
+    """The handlers that one replica has declared.
+
+    :param replicas: the folder of the replicas
+    :param run_member: runs the member as a node
+    """
+
+    def __init__(
+        self, replicas: Path, run_member: Callable[[], AbstractAsyncContextManager[Session]]
+    ) -> None:
+        self._lock = replica_lock(replicas, "handling")
+        self._list = replicas / "handlers"
+        self._run_member = run_member
+        #: by `NAME of ROUTE`
+        self._handlers: dict[str, _SharedHandler] = {}
+        self._scope: Scope | None = None
+        self._missed = 0
+
+    @property
+    def are_declared(self) -> bool:
+        """Whether this replica has a handler."""
+        return bool(self._handlers)
+
+    def add(
+        self,
+        replica: Session,
+        route: Route[Any],
+        spec: HandlerSpec,
+        options: ReadOptions | None,
+        *,
+        is_durable: bool,
+    ) -> Bridge:
+        """Declare a handler. Takes and raises what `Session.run_handler` does."""
+        key = f"{spec.name} of {route.text if options is None else options.key_of(route.text)}"
+        if key in self._handlers:
+            raise WiringError(f"there is a handler {key} already", fix="pass another name=", item="name")
+        if options is None or options.site is None:
+            replica.trust.require(Action.META_READ, route)
+        finishing = dataclasses.replace(
+            spec, function=lambda argument: _Finishing(spec.function(argument), replica.store)
+        )
+        is_first = self._scope is None
+        scope = self._scope = self._scope or replica.handler_scope.child("shared handlers")
+        if is_first:
+            scope.defer(self._lock.release)
+            scope.call_soon_threadsafe(lambda: self._begin(scope))
+        handler = self._handlers[key] = _SharedHandler(
+            scope,
+            route,
+            lambda member: member.run_handler(route, finishing, options, is_durable=is_durable),
+            lambda: self._remove(key),
+        )
+        return handler
+
+    def _remove(self, key: str) -> None:
+        del self._handlers[key]
+
+    def _begin(self, scope: Scope) -> None:
+        scope.retrying("handling", lambda: self._take_over(scope), BACKOFF, problem="the handlers wait")
+
+    async def _take_over(self, scope: Scope) -> None:
+        """Wait for the lock, and run the handlers until cancelled."""
+        while not try_lock(self._lock):
+            self._stand_by()
+            self._check_list(scope)
+            await asyncio.sleep(LOOK_S)
+        scope.clear("other handlers")
+        listed = None
+        async with self._run_member() as member:
+            scope.clear("handling")
+            while True:
+                for handler in list(self._handlers.values()):
+                    handler.run_on(member)
+                if listed != list(self._handlers):
+                    listed = list(self._handlers)
+                    with contextlib.suppress(OSError):
+                        await asyncio.to_thread(write_private, self._list, "\n".join(listed).encode())
+                await asyncio.sleep(LOOK_S)
+
+    def _stand_by(self) -> None:
+        for handler in list(self._handlers.values()):
+            handler.stand_by()
+
+    def _check_list(self, scope: Scope) -> None:
+        """Report the handlers that this replica has, and the one that runs the handlers has not."""
+        listed: list[str] = []
+        with contextlib.suppress(OSError):
+            listed = self._list.read_text().split("\n")
+        missing = [key for key in list(self._handlers) if key not in listed]
+        self._missed = self._missed + 1 if missing else 0
+        if self._missed < MISSED_MAX:
+            scope.clear("other handlers")
+        else:
+            what = (
+                f"the handler {missing[0]} does not run, because the replica that runs the handlers lacks it"
+            )
+            scope.report("other handlers", f"{what}: run the same program in all replicas")
