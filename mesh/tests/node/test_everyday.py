@@ -142,6 +142,29 @@ async def test_a_pipeline_continues_with_its_state_after_a_crash(simulated_mesh:
         shop.pipe(TOTALS).into(LEVEL)
 
 
+async def test_plain_reads_get_the_output_of_a_work_that_was_declared_without_a_contract(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    cents = mf.route("office/sales/cents", int)
+    await simulated_mesh.apply('[roles.office]\nruns = ["cents"]\n[nodes]\noffice = ["office"]')
+    shop, office, panel = await simulated_mesh.start("shop", "office", "panel")
+    early = shop.read(cents)
+    await shop.publish(ORDERS, Order(1))
+    office.singleton("cents")(lambda graph: graph.pipe(ORDERS).map(lambda order: order.cents).into(cents))
+    await early.ready(30)
+    await simulated_mesh.until(lambda: shop.graph.latest(cents))
+    assert shop.read(cents) is early
+    assert (early.state, early.counters["delivered"]) == ("ready", 1)
+    await simulated_mesh.advance(1)
+    new = panel.stream(cents)
+    await shop.publish(ORDERS, Order(2))
+    await simulated_mesh.advance(3)
+    assert [event.value for event in new.blocking(0)] == [2]
+    assert not (await simulated_mesh.status()).problems
+    await early.close()
+    assert not parts_of(shop).bridges.is_read(cents.address)
+
+
 @pytest.mark.mesh(rules="")
 async def test_a_refused_stream_or_pipeline_leaves_nothing_attached(simulated_mesh: SimulatedMesh) -> None:
     office = await simulated_mesh.start("office")

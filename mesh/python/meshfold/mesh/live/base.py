@@ -13,7 +13,7 @@ from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.mesh.base.forks import check_process
 from meshfold.mesh.base.reply import Reply
-from meshfold.mesh.base.supervised import Supervised
+from meshfold.mesh.base.supervised import State, Supervised
 
 __all__ = ("Bridge", "Level")
 
@@ -36,6 +36,28 @@ class Bridge(Supervised, ABC):
         super().__init__(parent, f"the bridge of {route.text}")
         self.route = route
         self._pid = os.getpid()
+        #: the bridge that has taken its place
+        self._successor: Bridge | None = None
+
+    @property
+    def state(self) -> State:
+        """`starting`, `ready`, `failed` or `closed`. After a failure, `ready` raises the error."""
+        return self._state if self._successor is None else self._successor.state
+
+    def _hand_over(self, successor: Bridge) -> None:
+        """End, and stand for another bridge from now on."""
+        self._successor = successor
+        self._scope.close_soon()
+
+    async def _wait_for_either(self, timeout_s: float) -> Bridge:
+        try:
+            await self._wait_ready(timeout_s)
+        except WiringError:
+            if self._successor is None:
+                raise
+        if self._successor is not None:
+            await self._successor.ready(timeout_s)
+        return self
 
     @property
     @abstractmethod
@@ -53,7 +75,7 @@ class Bridge(Supervised, ABC):
         :raises Exception: the error that made the bridge fail, such as `GrantDenied`
         """
         timeout = to_seconds(timeout, "timeout")
-        return self._reply(self._wait_ready(timeout))
+        return self._reply(self._wait_for_either(timeout))
 
     def reached(self, level: Level, timeout: Duration | None = 30.0) -> Reply[None]:
         """Wait until all events that were published on this durable route before the call have come so far.
@@ -93,4 +115,4 @@ class Bridge(Supervised, ABC):
 
     def close(self) -> Reply[None]:
         """Close the bridge. Events that were taken from the graph are sent first. Idempotent."""
-        return self._reply(self._scope.close())
+        return self._reply(self._scope.close()) if self._successor is None else self._successor.close()

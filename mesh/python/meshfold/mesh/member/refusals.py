@@ -27,6 +27,7 @@ FREQUENT_QUERIES: Final = frozenset(
     (
         "clock",
         "invoke",
+        "durable_state",
         "election_keep",
         "challenge",
         "raft_channel",

@@ -7,7 +7,7 @@ import contextlib
 import signal
 import threading
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, cast
@@ -23,6 +23,7 @@ from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live.base import LEVELS, Bridge, Level
 from meshfold.mesh.node.declaring import Declares
 from meshfold.mesh.node.pipes import Pipes, is_private
+from meshfold.mesh.node.work_outputs import WorkOutputs
 from meshfold.mesh.telemetry.app_spans import active_traceparent
 
 if TYPE_CHECKING:
@@ -47,7 +48,8 @@ class Everyday(Declares):
         self._bridging = threading.Lock()
         #: has the streams of durable routes, and nothing else
         self._tails: Graph | None = None
-        self._pipes = Pipes(self._node)
+        self._pipes = Pipes(self._node, self._read_live)
+        self._work_outputs = WorkOutputs()
 
     @abstractmethod
     def _connected(self) -> Session | None:
@@ -134,7 +136,7 @@ class Everyday(Declares):
         if not r.is_durable:
             stream.leave_out(partial(self._is_retained, r, since_ns))
         try:
-            read = partial(self._tail, r, since_ns) if has_history else partial(self._read_once, r)
+            read = partial(self._tail, r, since_ns) if has_history else partial(self._read_once, r, since_ns)
             self._declare(f"the stream of {r.text}", read)
         except BaseException:
             stream.close()
@@ -148,13 +150,25 @@ class Everyday(Declares):
 
     def _tail(self, r: Route[Any], since_ns: int, session: Session) -> None:
         session.trust.require(Action.META_READ, r)
-        since = datetime.fromtimestamp(since_ns / 1e9, UTC)
+        since = _instant(since_ns)
         session.scope.call_soon_threadsafe(lambda: session.store.routes.tail(r, self._tail_graph(), since))
 
-    def _read_once(self, r: Route[Any], session: Session) -> None:
+    def _read_once(self, r: Route[Any], since_ns: int, session: Session) -> None:
         with self._bridging:
-            if not is_private(r) and not session.bridges.is_read(r.address):
+            if is_private(r) or session.bridges.is_read(r.address):
+                return
+            if r.is_durable:
                 self._node.read(r)
+            else:
+                self._read_live(session, r, lambda: self._node.read(r, since=_instant(since_ns)))
+
+    def _read_live(self, session: Session, r: Route[Any], read_stored: Callable[[], Bridge]) -> Bridge:
+        """Read a route live. If it turns out to be the output of a work, call the function to read it from the store."""
+        bridge = self._work_outputs.replaced(r.address)
+        if bridge is None:
+            bridge = session.bridge_factory.read(r)
+            self._work_outputs.watch(session, bridge, read_stored)
+        return bridge
 
     def _is_retained(self, r: Route[Any], since_ns: int, event: Event[Any]) -> bool:
         """Whether an event is an older value that the bridge has fetched when it began. No other is judged by a clock."""
@@ -205,6 +219,10 @@ class Everyday(Declares):
         finally:
             if self._has_failed() and callable(signal.getsignal(signal.SIGTERM)):
                 signal.raise_signal(signal.SIGTERM)
+
+
+def _instant(ns: int) -> datetime:
+    return datetime.fromtimestamp(ns / 1e9, UTC)
 
 
 async def _announced(bridge: Bridge, timeout_s: float) -> None:

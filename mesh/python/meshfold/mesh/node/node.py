@@ -355,7 +355,8 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
     ) -> Bridge:
         """Read a route of another node into this graph: whole events with PAYLOAD_OPEN, else their metadata only.
 
-        A route that is declared as durable is read from the store, and so is any with options. Others are read live, at most once.
+        A route that is declared as durable, the output of a work, and any route with options are read from the store. Others are
+        read live, at most once.
         The store is read as fast as this graph gives credit, so attach observers first. The reader gets
         what was stored since this node has had its right. Earlier events need `reads_since`.
 
@@ -377,6 +378,9 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
             self._session.presence.hints.look_soon()
         if contract is None:
             is_plain = (name, since, site) == (None, None, None)
+            if is_plain and not r.is_durable:
+                read_stored = partial(self.read, r, contract="at_least_once")
+                return self._declare(what, lambda session: self._read_live(session, r, read_stored))
             contract = r.contract if is_plain and r.contract != "effectively_once" else "at_least_once"
         if contract == "at_most_once" and (name, since, site) == (None, None, None):
             return self._declare(what, lambda session: session.bridge_factory.read(r))

@@ -7,7 +7,8 @@ all pipelines that are installed together get the first stored event, and their 
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshfold.core import Route
@@ -28,7 +29,7 @@ READER: Final = "pipelines"
 
 class _Input(NamedTuple):
     route: Route[Any]
-    #: whether it continues after a restart, because results are published
+    #: whether it continues after a restart if it is stored, because results are published
     resumes: bool
 
 
@@ -42,9 +43,15 @@ def _has_history(route: Route[Any]) -> bool:
 
 
 class Pipes:
-    """The ends of the pipelines of one node."""
+    """The ends of the pipelines of one node.
 
-    def __init__(self, node: Node) -> None:
+    :param read_live: reads a route live, and calls its function if that is the output of a work
+    """
+
+    def __init__(
+        self, node: Node, read_live: Callable[[Session, Route[Any], Callable[[], Bridge]], Bridge]
+    ) -> None:
+        self._read_live = read_live
         self._node = node
         self._lock = threading.RLock()
         #: by address: the outputs, the inputs that are not read yet, and the readers that save no position
@@ -73,9 +80,8 @@ class Pipes:
             self._written.update(route.address for route in outputs)
             for route in read:
                 known = self._waiting.get(route.address)
-                resumes = _has_history(route) and bool(outputs)
-                if known is None or resumes:
-                    self._waiting[route.address] = _Input(route, resumes)
+                if known is None or outputs:
+                    self._waiting[route.address] = _Input(route, bool(outputs))
         session.scope.call_soon_threadsafe(lambda: self._read(session))
 
     def _require_position(self, route: Route[Any]) -> None:
@@ -94,9 +100,15 @@ class Pipes:
             for route, resumes in () if session.scope.closing else waiting.values():
                 if route.address in self._written or session.bridges.is_read(route.address):
                     continue
-                if resumes:
-                    self._node.read(route, contract="effectively_once", name=READER)
-                    continue
-                reader = self._node.read(route)
                 if _has_history(route):
-                    self._unsaved[route.address] = reader
+                    self._read_stored(route, resumes)
+                elif route.is_durable:
+                    self._node.read(route)
+                else:
+                    self._read_live(session, route, partial(self._read_stored, route, resumes))
+
+    def _read_stored(self, route: Route[Any], resumes: bool) -> Bridge:
+        if resumes:
+            return self._node.read(route, contract="effectively_once", name=READER)
+        self._unsaved[route.address] = self._node.read(route, contract="at_least_once")
+        return self._unsaved[route.address]

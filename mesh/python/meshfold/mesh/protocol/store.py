@@ -144,6 +144,8 @@ class Declare(ChangeRequest, frozen=True):
     #: `election:number` of the sender's leadership, and a voter's signature of it
     token: str = ""
     proof: bytes = b""
+    #: whether it is the output of a work, which is not also sent live
+    by_work: bool = False
 
 
 class Quota(Record, frozen=True):
@@ -206,6 +208,8 @@ class RouteState(Record, frozen=True):
     expired_events: Count = 0
     newest: Anchor = Anchor()
     generation: str = ""
+    #: as in `Declare`
+    by_work: bool = False
 
     def is_newer_than(self, version: int) -> bool:
         """Return whether the schema that a producer has declared last has a higher version."""

@@ -147,7 +147,13 @@ class DurableLog:
         return not self._connection.transport.closed
 
     async def declare(
-        self, route: Route[Any], contract: str, retention: Retention, token: Token | None = None
+        self,
+        route: Route[Any],
+        contract: str,
+        retention: Retention,
+        token: Token | None = None,
+        *,
+        by_work: bool = False,
     ) -> Declared:
         """Tell the voters that this node stores a route, and how long it should be kept. That never shortens its retention.
 
@@ -169,6 +175,7 @@ class DurableLog:
             route.secrecy,
             token="" if token is None else str(token),
             proof=b"" if token is None else token.proof,
+            by_work=by_work,
         )
         return await self._declare(query)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, Literal
 
@@ -29,6 +29,8 @@ class ShareOptions:
     retention: Retention
     outbox_bytes: int
     token: Token | None
+    #: whether the route is the output of a work
+    by_work: bool = False
 
     @classmethod
     def of(
@@ -75,9 +77,10 @@ class ShareOptions:
 
     def for_output(self, route: Route[Any]) -> ShareOptions:
         """Return the options of a work for one of its outputs. The `keep` of the route replaces that of the work."""
-        if route.keep is None:
-            return self
-        return ShareOptions.of(self.contract, route.keep, self.retention.size_bytes, None, None, None)
+        options = self
+        if route.keep is not None:
+            options = ShareOptions.of(self.contract, route.keep, self.retention.size_bytes, None, None, None)
+        return replace(options, by_work=True)
 
 
 @dataclass(frozen=True, slots=True)

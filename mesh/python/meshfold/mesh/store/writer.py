@@ -71,7 +71,9 @@ class RouteWriter:
             route,
             me.identity.tag,
             self.outbox,
-            lambda: log.declare(route, options.contract, options.retention, options.token),
+            lambda: log.declare(
+                route, options.contract, options.retention, options.token, by_work=options.by_work
+            ),
         )
 
     def stage(self, events: int, writing: int = 0) -> bool:

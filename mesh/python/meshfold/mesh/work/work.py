@@ -213,7 +213,8 @@ class Work(Supervised):
             if (stored := await self._log.state(route)) is not None and stored.contract == "latest":
                 raise incomplete_input(route)
         for route in self._outputs:
-            await self._log.declare(route, "effectively_once", self._options.for_output(route).retention)
+            retention = self._options.for_output(route).retention
+            await self._log.declare(route, "effectively_once", retention, by_work=True)
 
     async def _prepare(self, candidacy: Candidacy) -> None:
         spec = candidacy.spec

@@ -65,6 +65,8 @@ class RouteRecord(msgspec.Struct, frozen=True):
     schemas: tuple[bytes, ...] = ()
     #: whether an operator has set the retention, so that writers do not change it
     pinned: bool = False
+    #: whether it was last declared as the output of a work
+    by_work: bool = False
 
 
 def is_compacted(address: str, record: RouteRecord) -> bool:

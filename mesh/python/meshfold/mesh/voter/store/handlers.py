@@ -246,6 +246,7 @@ class StoreHandlers:
             token.number,
             schemas=schemas,
             pinned=known is not None and known.pinned,
+            by_work=query.by_work,
         )
 
     async def follow(self, sender: Identity, query: FollowRoutes) -> Following:
@@ -320,6 +321,7 @@ class StoreHandlers:
             expired_events=usage.expired_events,
             newest=usage.newest,
             generation=usage.generation,
+            by_work=record.by_work,
         )
 
     async def state(self, sender: Identity, query: AskState) -> StateAnswer:
