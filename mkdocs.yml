@@ -33,6 +33,9 @@ nav:
       - coming-from/manyfold.md
       - coming-from/reflow.md
   - Guides:
+      - guide/consuming.md
+      - guide/web.md
+      - guide/calls.md
       - guide/sensors.md
       - guide/alarms.md
       - guide/control.md

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from jaeger import JaegerServer
+from linking import relay_server
 from meshfold.mesh.node.local import LocalMesh
 
 HERE = Path(__file__).parent
@@ -29,9 +30,12 @@ NEEDS_MESH = {
     "20_takeover",
     "29_dashboard",
     "25_network_on_two_nodes",
+    "35_shop",
 }
 NEEDS_JAEGER = {"05_a_trace_in_jaeger"}
-SLOW = {"30_work_queue", "31_surviving_aggregation", "32_offline_site"}
+SLOW = {"36_tests", "30_work_queue", "31_surviving_aggregation", "32_offline_site"}
+#: They start web servers with several workers.
+SOAK = {"35_shop"}
 EXAMPLES = sorted(path.name for path in HERE.iterdir() if re.match(r"\d\d_", path.name))
 
 
@@ -60,6 +64,8 @@ def pattern(expected: str) -> str:
 
 def marked(name: str) -> Any:
     """Mark an example that needs Jaeger: it runs only where Jaeger has been built."""
+    if name in SOAK:
+        return pytest.param(name, marks=pytest.mark.soak)
     if name in SLOW:
         return pytest.param(name, marks=pytest.mark.slow)
     return pytest.param(name, marks=pytest.mark.deploy) if name in NEEDS_JAEGER else name
@@ -95,6 +101,30 @@ def test_the_example_prints_what_it_shows(name: str, environment: dict[str, str]
     assert re.fullmatch(pattern(expected), done.stdout), done.stdout + done.stderr
 
 
+@pytest.mark.soak
+def test_the_shop_prints_the_same_with_faststream(environment: dict[str, str], tmp_path: Path) -> None:
+    with relay_server(tmp_path, "-js", "-sd", str(tmp_path)) as url:
+        done = subprocess.run(
+            command(HERE / "35_shop" / "with_faststream"),
+            env=environment | {"NATS_URL": url},
+            capture_output=True,
+            text=True,
+            timeout=RUN_S,
+            check=False,
+        )
+    assert done.stdout == (HERE / "35_shop" / "output.txt").read_text(encoding="utf-8"), done.stderr
+
+
+def test_the_shop_is_no_longer_than_with_faststream() -> None:
+    def lines(*names: str) -> int:
+        texts = [(HERE / "35_shop" / name).read_text(encoding="utf-8") for name in names]
+        return sum(bool(line.strip()) for text in texts for line in text.splitlines())
+
+    assert lines("routes.py", "web.py", "pricing.py") <= lines(
+        "with_faststream/web.py", "with_faststream/pricing.py"
+    )
+
+
 def test_an_example_is_short() -> None:
-    for path in HERE.glob("[0-9]*/*"):
+    for path in filter(Path.is_file, HERE.glob("[0-9]*/*")):
         assert path.read_text(encoding="utf-8").count("\n") <= 60, path

@@ -2,17 +2,15 @@
 
 import asyncio
 
-from meshfold.core import Schema, route
-from meshfold.mesh import Node
+import meshfold as mf
 
-temperature = route("kiln-7", "thermal", "temperature", schema=Schema.float("Celsius"))
+temperature = mf.route("kiln-7/thermal/temperature", float)
 
 
 async def main() -> None:
-    async with Node.open("panel") as node:
-        node.read(temperature)
+    async with mf.Node.open("panel") as node:
         seen = 0
-        async for event in node.graph.stream(temperature):
+        async for event in node.stream(temperature):
             print(event.value, "is event", event.seq, "of", event.route.text)
             seen += 1
             if seen == 5:

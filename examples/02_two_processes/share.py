@@ -3,17 +3,15 @@
 import asyncio
 import itertools
 
-from meshfold.core import Schema, route
-from meshfold.mesh import Node
+import meshfold as mf
 
-temperature = route("kiln-7", "thermal", "temperature", schema=Schema.float("Celsius"))
+temperature = mf.route("kiln-7/thermal/temperature", float)
 
 
 async def main() -> None:
-    async with Node.open("kiln-7") as node:
-        node.share(temperature)
+    async with mf.Node.open("kiln-7") as node:
         for step in itertools.count():
-            node.graph.publish(temperature, 870.0 + step % 10)
+            await node.publish(temperature, 870.0 + step % 10)
             await asyncio.sleep(0.2)
 
 

@@ -1,0 +1,45 @@
+"""Test two nodes with pytest: cut the network, kill a process and move the clock, in a simulated mesh. Needs: pytest."""
+
+import asyncio
+import subprocess
+import sys
+
+import meshfold as mf
+import pytest
+from meshfold.core.errors import TransportTimeout
+from meshfold.testing import SimulatedMesh
+
+orders = mf.route("shop/sales/orders", int, keep="7d")
+total = mf.call("billing/sales/total", None, int)
+
+
+async def billing_app(node: mf.Node, stop: asyncio.Event) -> None:
+    saved: list[int] = []
+
+    @node.on(orders)
+    async def save(cents: int) -> None:
+        saved.append(cents)
+
+    @node.serve(total)
+    async def add_up(_: None) -> int:
+        return sum(saved)
+
+
+async def test_an_order_survives_a_cut_and_a_crash(mesh: SimulatedMesh) -> None:
+    shop, _ = await mesh.start("shop", billing_app)
+    with mesh.cut(shop):
+        await shop.publish(orders, 500)
+        mesh.kill(shop)
+    shop = await mesh.restart("shop")
+    await mesh.advance("5s")
+    assert await shop.call(total, None) == 500
+
+
+async def test_a_call_gives_up_after_its_time(mesh: SimulatedMesh) -> None:
+    shop = await mesh.start("shop")
+    with pytest.raises(TransportTimeout, match="has not run"):
+        await shop.call(total, None, timeout="10s")
+
+
+if __name__ == "__main__":
+    sys.exit(subprocess.call([sys.executable, "-m", "pytest", "--quiet", __file__]))
