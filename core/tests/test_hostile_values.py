@@ -461,7 +461,7 @@ def test_reserved_names_are_no_route(token: str, place: int) -> None:
     tokens = ["o", "f", "s"]
     tokens[place] = token
     with pytest.raises(WiringError, match="reserved"):
-        route(*tokens, schema=Schema.float())
+        route(*tokens, schema=Schema.float())  # type: ignore[call-overload]
     escaped = [escape_token(token) for token in tokens]
     for text in ("/".join(escaped), f"read.logical.{'.'.join(escaped)}.meta"):
         with pytest.raises(WiringError, match="reserved"):

@@ -85,7 +85,7 @@ def test_a_further_stream_keeps_everything_but_name_and_schema() -> None:
 @pytest.mark.covers("M5")
 def test_what_does_not_fit_is_refused_when_the_route_is_made(wrong: dict[str, str]) -> None:
     with pytest.raises(WiringError):
-        route("a", "b", "c", schema=celsius, **wrong)  # type: ignore[arg-type]
+        route("a", "b", "c", schema=celsius, **wrong)  # type: ignore[call-overload]
 
 
 @pytest.mark.covers("M9")

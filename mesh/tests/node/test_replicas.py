@@ -81,6 +81,7 @@ async def test_one_replica_handles_each_event_and_the_outbox_of_a_killed_one_is_
         other.pipe(PRICES).into(ORDERS)
 
 
+@pytest.mark.soak
 async def test_replicas_gain_and_lose_rights_with_their_member_and_are_retired_with_it(
     mesh: SimulatedMesh,
 ) -> None:
