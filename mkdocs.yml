@@ -46,7 +46,6 @@ nav:
       - guide/trace-a-problem.md
       - guide/notebooks.md
       - guide/sites.md
-      - guide/consuming.md
       - guide/handlers.md
       - guide/durable.md
       - guide/failover.md
