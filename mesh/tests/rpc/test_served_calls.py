@@ -12,7 +12,7 @@ from typing import Any, assert_type
 import meshfold as mf
 import pytest
 from meshfold.core.errors import CallFailed, EncodeError, GrantDenied, Rejected, TransportTimeout
-from meshfold.mesh.protocol.invocations import INVOKE, Invocation
+from meshfold.mesh.protocol.invocations import INVOKE, InvocationRequest
 from meshfold.mesh.protocol.raised_errors import RaisedError
 from meshfold.mesh.rpc.call_values import typed_value
 from meshfold.testing import SimulatedMesh
@@ -54,7 +54,7 @@ serves = ["pricing/sales/quote"]
 [roles.shop]
 calls = ["*/sales/quote"]
 [nodes]
-pricing = ["spare"]
+pricing = ["pricing", "spare"]
 shop = ["shop"]
 """
 
@@ -97,7 +97,7 @@ async def test_granted_servers_share_concurrent_calls_and_take_over(mesh: Simula
         await guest.call(QUOTE, Order(0))
     with pytest.raises(GrantDenied, match=r'serves = \["pricing/sales/quote"\]'):
         serve_quotes(guest, runs)
-    unchecked = Invocation(QUOTE.request.address, typed_value(QUOTE.request, Order(0), ""), 5, 2**60)
+    unchecked = InvocationRequest(QUOTE.request.address, typed_value(QUOTE.request, Order(0), ""), 5, 2**60)
     with pytest.raises(GrantDenied):
         await guest.query(INVOKE, unchecked, node="pricing")
     assert sorted(runs) == list(range(-1, 202))

@@ -25,7 +25,7 @@ from meshfold.mesh.live.handler_calls import CLOSE_S
 from meshfold.mesh.live.handler_spec import HandlerSpec
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.invocations import Invocation, InvocationOutcome
+from meshfold.mesh.protocol.invocations import InvocationOutcome, InvocationRequest
 from meshfold.mesh.protocol.raised_errors import RaisedError
 from meshfold.mesh.rpc.call_route import CallRoute
 from meshfold.mesh.rpc.call_values import ValueReader, serving_for, typed_value
@@ -96,7 +96,7 @@ class CallServer(Bridge):
         counted = {name: self._tally[name] for name in ("handled", "failed", "cancelled", "declined")}
         return counted | {"waiting": len(self._open)}
 
-    async def answer(self, caller: Identity, invocation: Invocation) -> InvocationOutcome:
+    async def answer(self, caller: Identity, invocation: InvocationRequest) -> InvocationOutcome:
         """Run the function, unless the call is late or too many are open.
 
         :raises GrantDenied: if the caller may not make this call
@@ -131,7 +131,7 @@ class CallServer(Bridge):
         self._tally["declined"] += 1
         return InvocationOutcome(state, self._me.clock.now_ms())
 
-    async def _run_in_time(self, request: object, invocation: Invocation) -> InvocationOutcome:
+    async def _run_in_time(self, request: object, invocation: InvocationRequest) -> InvocationOutcome:
         end_s = self._loop.time() + invocation.left_s
         deadline = asyncio.timeout_at(end_s)
         has_begun = False

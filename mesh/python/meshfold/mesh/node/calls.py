@@ -11,7 +11,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.live.handler_spec import HandlerSpec
 from meshfold.mesh.member.route_claims import parse_address
 from meshfold.mesh.node.call_server import CallServer
-from meshfold.mesh.protocol.invocations import Invocation, InvocationOutcome
+from meshfold.mesh.protocol.invocations import InvocationOutcome, InvocationRequest
 from meshfold.mesh.rpc.call_client import CallClient
 from meshfold.mesh.rpc.call_route import CallRoute
 from meshfold.security import Identity
@@ -60,7 +60,7 @@ class Calls:
             self._servers[address] = server
             return server
 
-    async def answer(self, caller: Identity, invocation: Invocation) -> InvocationOutcome:
+    async def answer(self, caller: Identity, invocation: InvocationRequest) -> InvocationOutcome:
         """Answer `invoke`. Raises as `CallServer.answer`."""
         session = self._session
         if self._serves(invocation.address):

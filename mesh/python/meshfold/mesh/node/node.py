@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from meshfold.mesh.live.handler_spec import HandlerSpec
     from meshfold.mesh.node.administration import Administration
     from meshfold.mesh.node.network_host import NetworkHost
-    from meshfold.mesh.node.replica import Replica
+    from meshfold.mesh.node.replica import ReplicaProcess
     from meshfold.mesh.store.options import ReadOptions
     from meshfold.mesh.transport import Login
 
@@ -131,14 +131,14 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         self._graph = Graph(name=name, producer=keys.tag, incarnation=os.urandom(8))
         register_after_fork(self)
 
-    def _claim_replica(self) -> Replica:
+    def _claim_replica(self) -> ReplicaProcess:
         """Become a replica of the member. The enrolment of the replica follows when the node is entered."""
-        from meshfold.mesh.node.replica import Replica
+        from meshfold.mesh.node.replica import ReplicaProcess
 
         telemetry = self._telemetry
         self._telemetry = dataclasses.replace(telemetry, service=telemetry.service or self._name)
         run_node = partial(Node._run_beside, telemetry=self._telemetry, wait_s=self._wait_s)
-        replica = Replica(self._enrolment, self._context, run_node)
+        replica = ReplicaProcess(self._enrolment, self._context, run_node)
         weakref.finalize(self, replica.folder.claim.release)
         self._name = replica.name
         self._context = replica.context

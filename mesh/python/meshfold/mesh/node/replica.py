@@ -1,4 +1,4 @@
-"""`Replica`: what a node does beyond the usual if it is one of several processes under one name.
+"""`ReplicaProcess`: what a node does beyond the usual if it is one of several processes under one name.
 
 It `prepare`s its folder before the node starts. While the node runs, one of the replicas also runs the handlers (`shared_handlers.py`),
 and one **visits** the replicas that are gone: it starts each as a node for a moment, until its outbox is sent.
@@ -43,7 +43,7 @@ from meshfold.security.replica import ReplicaKeys
 if TYPE_CHECKING:
     from meshfold.mesh.node.session import Session
 
-__all__ = ("Replica",)
+__all__ = ("ReplicaProcess",)
 
 #: Seconds between two looks for replicas that are gone, and the longest visit.
 SWEEP_S: Final = 5.0
@@ -53,7 +53,7 @@ LOCK_S: Final = 60.0
 LOCK_AGAIN_S: Final = 0.05
 
 
-class Replica:
+class ReplicaProcess:
     """One replica of a member. It claims its folder when it is made.
 
     :param member: the enrolment of the member, and `context` the member's

@@ -11,7 +11,7 @@ from meshfold.mesh.protocol.call import Call, Record
 from meshfold.mesh.protocol.paging import RouteName
 from meshfold.mesh.protocol.raised_errors import RaisedError
 
-__all__ = ("INVOKE", "TIMEOUT_S_MAX", "Invocation", "InvocationOutcome", "TypedValue")
+__all__ = ("INVOKE", "TIMEOUT_S_MAX", "InvocationOutcome", "InvocationRequest", "TypedValue")
 
 #: The longest time that a call may take.
 TIMEOUT_S_MAX: Final = 3600.0
@@ -27,7 +27,7 @@ class TypedValue(Record, frozen=True, omit_defaults=True):
     description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)] = b""
 
 
-class Invocation(Record, frozen=True, omit_defaults=True):
+class InvocationRequest(Record, frozen=True, omit_defaults=True):
     """Asks a node to run the function that serves an address."""
 
     address: RouteName
@@ -51,7 +51,7 @@ class InvocationOutcome(Record, frozen=True, omit_defaults=True):
 
 INVOKE: Final = Call(
     "invoke",
-    Invocation,
+    InvocationRequest,
     InvocationOutcome,
     answered_by="node",
     timeout_s=10.0,

@@ -16,7 +16,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.invocations import INVOKE, Invocation, InvocationOutcome, TypedValue
+from meshfold.mesh.protocol.invocations import INVOKE, InvocationOutcome, InvocationRequest, TypedValue
 from meshfold.mesh.rpc.call_route import CallRoute
 from meshfold.mesh.rpc.call_values import ValueReader
 from meshfold.mesh.rpc.requester import Requester
@@ -191,7 +191,7 @@ class CallClient:
         left_s = max(0.0, request.end_s - asyncio.get_running_loop().time())
         deadline_ms = clock.now_ms() + server.ahead_ms + round(1000 * left_s)
         address = request.route.request.address
-        invocation = Invocation(address, request.value, left_s, deadline_ms, request.traceparent)
+        invocation = InvocationRequest(address, request.value, left_s, deadline_ms, request.traceparent)
         server.open_calls += 1
         try:
             if self._me.is_ours(server.identity):
