@@ -48,6 +48,8 @@ nav:
       - guide/sites.md
       - guide/handlers.md
       - guide/durable.md
+      - guide/fleets.md
+      - guide/history.md
       - guide/failover.md
       - guide/queues.md
       - guide/large-payloads.md

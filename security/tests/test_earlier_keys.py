@@ -8,12 +8,13 @@ from collections.abc import Sequence
 import pytest
 from hostile import VARIANTS, refused_as
 from meshfold.core import Address
-from meshfold.core.errors import FrameRejected, KeyMissing
+from meshfold.core.errors import KeyMissing
 from meshfold.core.model.registry import Action
-from meshfold.security import Capability, Header, Raise
+from meshfold.security import Capability, Header, Opened, Raise
 from meshfold.security.caveat import Caveat, CaveatKind
 from meshfold.security.earlier_keys import HeldRight, KeyTerm, held_rights, may_have, term_of
 from meshfold.security.epochs import OUTSIDE, OVERLAP_MS, ZERO, unpack_vector
+from meshfold.security.stored import stored_address
 from parties import SECRET, Mesh, Party
 
 READING = Action.META_READ | Action.PAYLOAD_OPEN
@@ -33,10 +34,12 @@ class Past:
     def __init__(self) -> None:
         self.mesh = Mesh()
         self.raises: list[Raise] = []
-        self.frames = [self.mesh.edge.seal()]
+        self.frames = [self.mesh.edge.seal(stored_address(SECRET))]
+        self.live_frames = [self.mesh.edge.seal()]
         for epoch in range(1, ROUNDS + 1):
             self.rotate(SECRET.tokens[: epoch % 3 * 3], epoch)
-            self.frames.append(self.mesh.edge.seal())
+            self.frames.append(self.mesh.edge.seal(stored_address(SECRET)))
+            self.live_frames.append(self.mesh.edge.seal())
 
     def rotate(self, path: tuple[str, ...], policy_epoch: int) -> None:
         """Rotate the key of a node in a policy epoch, and remove the rotation from the record when no live frame can need it."""
@@ -72,17 +75,17 @@ class Past:
             party.keyring.add_past(SECRET, vector, keys)
         return party
 
+    def open(self, party: Party, frame: bytes, *, payloads: bool = True) -> Opened:
+        return party.opener.open_stored(SECRET, frame, self.mesh.edge.identity, "sealed", payloads=payloads)
+
     def opened(self, party: Party) -> list[int]:
         """Return which of the frames the node can open."""
         numbers = []
         for number, frame in enumerate(self.frames):
-            before = party.opener.counters()
             state = party.opener.fingerprint()
             try:
-                got = party.opener.open_recorded("d", SECRET, frame.whole())
-            except FrameRejected as error:
-                assert error.reason == "epoch", error
-                assert party.opener.counters().get("epoch", 0) == before.get("epoch", 0) + 1
+                got = self.open(party, frame.whole())
+            except KeyMissing:
                 assert party.opener.fingerprint() == state
                 continue
             assert (got.meta, got.payload) == (b"the metadata", b"the payload")
@@ -116,7 +119,7 @@ def test_earlier_keys_are_for_what_a_node_may_both_read_and_replay() -> None:
         ("m", SECRET.tokens)
     }
     assert past.opened(meta) == []
-    assert meta.opener.open_recorded("m", SECRET, past.frames[2].meta_only()).meta == b"the metadata"
+    assert past.open(meta, past.frames[2].whole(), payloads=False).meta == b"the metadata"
 
 
 def test_a_right_to_read_since_a_time_gets_no_key_that_began_before() -> None:
@@ -161,7 +164,7 @@ def test_a_term_ends_when_its_route_becomes_shreddable_and_is_unknown_for_an_unl
 def test_a_live_frame_of_an_old_epoch_stays_refused_for_whoever_may_replay_it() -> None:
     past = Past()
     party = past.reader(READ, REPLAY)
-    for frame in past.frames[:-1]:
+    for frame in past.live_frames[:-1]:
         with pytest.raises(KeyMissing):
             party.keyring.key_at("d", SECRET, (0,) * 7)
         raw = frame.whole()
@@ -188,13 +191,13 @@ def test_the_key_of_recorded_frames_is_derived_once(monkeypatch: pytest.MonkeyPa
     assert past.opened(party) == opened
 
 
-def test_a_recorded_frame_is_still_checked() -> None:
+def test_a_stored_frame_of_an_earlier_epoch_is_still_checked() -> None:
     past = Past()
     party = past.reader(READ, REPLAY)
     raw = past.frames[1].whole()
     for place in range(len(raw)):
         altered = raw[:place] + bytes([raw[place] ^ 1]) + raw[place + 1 :]
-        assert refused_as(lambda raw=altered: party.opener.open_recorded("d", SECRET, raw))  # type: ignore[misc]
-    assert party.opener.open_recorded("d", SECRET, raw).payload == b"the payload"
+        assert refused_as(lambda raw=altered: past.open(party, raw))  # type: ignore[misc]
+    assert past.open(party, raw).payload == b"the payload"
     # As often as it likes: nothing is delivered by it.
-    assert party.opener.open_recorded("d", SECRET, raw).payload == b"the payload"
+    assert past.open(party, raw).payload == b"the payload"

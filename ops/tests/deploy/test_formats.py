@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from meshfold.consensus import Fence, Token
-from meshfold.core import Graph, Schema, route
+from meshfold.core import Graph, History, Schema, route
 from meshfold.core.actors import Actor, In, Network, Out, Tick
 from meshfold.core.errors import NewerFormat, StoreDamaged
 from meshfold.core.formats import VERSION_FILE, Format
@@ -20,7 +20,6 @@ from meshfold.core.writes.kept import KeptWrites
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment.backup_file import create_backup, open_backup
 from meshfold.mesh.member.enrolment.init_mesh import init_mesh
-from meshfold.mesh.node.recording import _parts
 from meshfold.mesh.sites import invitation
 from meshfold.mesh.sites.folder import LinkFolder
 from meshfold.mesh.sites.journal import open_journal
@@ -93,9 +92,9 @@ def operator_states(folder: Path) -> list[Callable[[], object]]:
     return [lambda: OperatorStates(Graph()).load(data)]
 
 
-def recording(folder: Path) -> list[Callable[[], object]]:
-    (folder / "recording").write_bytes(b"MFR%d anything" % Format.RECORDING.version)
-    return [lambda: list(_parts(folder / "recording", COUNTS))]
+def history(folder: Path) -> list[Callable[[], object]]:
+    History(COUNTS, []).save(folder / "counts.arrow")
+    return [lambda: History.load(folder / "counts.arrow", COUNTS)]
 
 
 def event_log(folder: Path) -> list[Callable[[], object]]:
@@ -153,7 +152,7 @@ WRITERS: dict[Format, Writer] = {
     Format.LINK_FOLDER: link_folder,
     Format.LINK_JOURNAL: link_journal,
     Format.BACKUP: backup,
-    Format.RECORDING: recording,
+    Format.HISTORY: history,
     Format.EVENT_LOG: event_log,
     Format.FENCE: fence,
     Format.PACKS_FOLDER: packs_folder,

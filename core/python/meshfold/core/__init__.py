@@ -89,6 +89,9 @@ from meshfold.core.schema import Schema
 if TYPE_CHECKING:
     from meshfold.core.flow.flow import Flow as Flow
     from meshfold.core.flow.mailbox import Mailbox, MailboxDescriptor
+    from meshfold.core.history.differences import ResultDifference as ResultDifference
+    from meshfold.core.history.gap import Gap as Gap
+    from meshfold.core.history.history import History
     from meshfold.core.kernel.ephemeral import Ephemeral as Ephemeral
     from meshfold.core.kernel.taint_bounds import TaintBound as TaintBound
     from meshfold.core.kernel.tracing import SpanRecord as SpanRecord
@@ -121,6 +124,7 @@ __all__ = (
     "Expr",
     "FlowPolicy",
     "Graph",
+    "History",
     "JoinInput",
     "Layer",
     "LazyPayloadSource",
@@ -180,6 +184,9 @@ __all__ = (
 _LAZY = {
     "flow.flow": ("Flow",),
     "flow.mailbox": ("Mailbox", "MailboxDescriptor"),
+    "history.differences": ("ResultDifference",),
+    "history.gap": ("Gap",),
+    "history.history": ("History",),
     "kernel.ephemeral": ("Ephemeral",),
     "kernel.taint_bounds": ("TaintBound",),
     "kernel.tracing": ("SpanRecord", "Tracing", "event_span"),

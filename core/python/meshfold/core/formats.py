@@ -42,7 +42,7 @@ class Format(Enum):
     LINK_FOLDER = ("folder of a link", 1)
     LINK_JOURNAL = ("journal of a link", 1)
     BACKUP = ("backup", 2)
-    RECORDING = ("recording", 1)
+    HISTORY = ("history", 1)
     #: the engine writes this version, in `core/stores/src/segment.rs`
     EVENT_LOG = ("event log", 1)
     FENCE = ("fence", 1)

@@ -429,22 +429,49 @@ class Graph(Kernel):
 
         :raises WiringError: if `event_id` is not an event id
         """
-        from meshfold.core.model.lineage import Lineage, ParentRange
+        from meshfold.core.model.lineage import lineage_of
 
         event = find_event(self, *parse_event_id(event_id))
-        if event is None:
-            return None
-        return Lineage(
-            event=event.id,
-            route=event.route.text,
-            parents=tuple(ParentRange(*row) for row in event.parent_ranges),
-            trace=event.trace,
-            causality=event.causality,
-            correlation=event.correlation,
-            taints=tuple(event.taints),
-            time=event.time,
-            operator=event.operator,
-        )
+        return None if event is None else lineage_of(event)
+
+    def find_lineage(
+        self,
+        *,
+        route: Route[Any] | str | None = None,
+        trace: bytes | str | None = None,
+        correlation: str | None = None,
+    ) -> list[Lineage]:
+        """Return the origins of the retained events that fit all that is given, in the order of their times.
+
+        >>> edge = graph.connect(celsius, mirror)
+        >>> event = graph.publish(celsius, 21.5, correlation="batch-7")
+        >>> [lineage.route for lineage in graph.find_lineage(correlation="batch-7")]
+        ['kiln-7/thermal/celsius', 'kiln-7/thermal/mirror']
+
+
+        :param trace: a trace id, as 16 bytes or 32 hex digits
+        :raises WiringError: if nothing is given, or a route or trace id is not valid
+        """
+        from meshfold.core.kernel.lineage_search import EventFilter, retained_events
+        from meshfold.core.model.lineage import lineage_of
+
+        return list(map(lineage_of, retained_events(self, EventFilter.of(route, trace, correlation))))
+
+    def effects(self, event_id: str) -> list[Lineage]:
+        """Return the retained events that an event has caused, directly or not, the nearest first.
+
+        >>> edge = graph.connect(celsius, mirror)
+        >>> event = graph.publish(celsius, 21.5)
+        >>> [lineage.route for lineage in graph.effects(event.id)]
+        ['kiln-7/thermal/mirror']
+
+
+        :raises WiringError: if `event_id` is not an event id
+        """
+        from meshfold.core.kernel.lineage_search import EventFilter, effects_of, retained_events
+        from meshfold.core.model.lineage import lineage_of
+
+        return list(map(lineage_of, effects_of(retained_events(self, EventFilter()), event_id)))
 
     def query(
         self,

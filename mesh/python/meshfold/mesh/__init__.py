@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from meshfold.mesh.node.handling import Handler as Handler
     from meshfold.mesh.node.local import LocalMesh
     from meshfold.mesh.node.placement import NodePlacement
+    from meshfold.mesh.node.reading_history import Exported as Exported
+    from meshfold.mesh.protocol.event_search import Effect as Effect
+    from meshfold.mesh.protocol.event_search import FoundLineage as FoundLineage
     from meshfold.mesh.protocol.flow_totals import FlowAudit as FlowAudit
     from meshfold.mesh.protocol.lineage import Cause as Cause
     from meshfold.mesh.protocol.problem import Problem as Problem
@@ -61,8 +64,11 @@ _HOMES = {
     "call": "meshfold.mesh.rpc.call_route",
     "Cause": "meshfold.mesh.protocol.lineage",
     "Context": "meshfold.mesh.member.context",
+    "Effect": "meshfold.mesh.protocol.event_search",
     "Election": "meshfold.mesh.rpc.election",
+    "Exported": "meshfold.mesh.node.reading_history",
     "FlowAudit": "meshfold.mesh.protocol.flow_totals",
+    "FoundLineage": "meshfold.mesh.protocol.event_search",
     "Handler": "meshfold.mesh.node.handling",
     "Job": "meshfold.mesh.work.queues.job",
     "LocalMesh": "meshfold.mesh.node.local",

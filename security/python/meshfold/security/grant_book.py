@@ -285,7 +285,7 @@ class GrantBook:
         what = what or address.short
         raise _DENIALS[decision.reason](
             f"{name} may not {action.name} {what}: {decision.because}",
-            fix=self._advice(name, action, address.text, what),
+            fix=self._advice(name, action, address.pattern, what),
             principal=name,
             action=action.name,
             route=what,

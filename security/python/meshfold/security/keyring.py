@@ -47,10 +47,10 @@ class Keyring(Guarded):
         self._keys = keys
         self._identity = identity
         self._slots: dict[Slot, bytes] = {}
-        #: keys of single routes for earlier epochs, for stored and recorded frames; live frames are never opened with them
+        #: keys of single routes for earlier epochs, for stored frames; live frames are never opened with them
         self._past: dict[Slot, bytes] = {}
         self._cache: dict[tuple[str, str, Vector], tuple[bytes, bytes]] = {}
-        #: for recorded frames; it is separate, because it has keys of earlier epochs too
+        #: for stored frames; it is separate, because it has keys of earlier epochs too
         self._recorded: dict[tuple[str, str, Vector], tuple[bytes, bytes]] = {}
         self._members: _Members = []
         self._epochs = Epochs()

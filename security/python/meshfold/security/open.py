@@ -116,9 +116,8 @@ class Opener(Guarded):
         #: boxes that were opened before it are not known
         self._stale_until_ms = 0
         self.replay = ReplayGuard()
-        #: chunks of incomplete batches: of live frames, and of recordings
+        #: chunks of incomplete batches
         self.chunks = Reassembly()
-        self._old_chunks = Reassembly()
         self.starts = starts or StartBook()
 
     def restore_windows(self, saved: bytes | None) -> None:
@@ -208,31 +207,6 @@ class Opener(Guarded):
                 self._rejected["epoch"] += 1
             raise
 
-    def open_recorded(
-        self,
-        form: Literal["d", "m"],
-        address: Address,
-        frame: bytes,
-        *,
-        allow_plain: bool = False,
-        allow_unsigned: bool = False,
-    ) -> Opened:
-        """Open a recorded event frame. Parameters are those of `open_events`.
-
-        Checks that depend on the time of arrival are skipped, and so is the replay window. The caller must check that
-        REPLAY_READ is granted, and fetch the keys of earlier epochs (`Keyring.add_past`).
-
-        :raises FrameRejected: with the reason of the first check that failed; `epoch` if this node has no key for the frame
-        """
-        try:
-            return self._recorded(form, address, frame, allow_plain, allow_unsigned)
-        except FrameRejected as error:
-            self._rejected[error.reason] += 1
-            raise
-        except KeyMissing as error:
-            self._rejected["epoch"] += 1
-            raise FrameRejected("epoch", error.what) from None
-
     def open_stored(
         self,
         address: Address,
@@ -281,24 +255,8 @@ class Opener(Guarded):
         self._check_signature(bound, sender, form, frame, meta, rest, signature)
         return header, (meta, rest)
 
-    def _recorded(
-        self, form: Literal["d", "m"], address: Address, frame: bytes, plain_ok: bool, unsigned_ok: bool
-    ) -> Opened:
-        header, sender, _ = self._owner(address, frame, plain_ok, unsigned_ok)
-        if header.suite != self._keyring.suite:
-            raise FrameRejected("suite", f"the mesh seals with suite {self._keyring.suite}")
-        if not header.flags & Flags.ENC and unpack_vector(header.key_epochs) != ZERO:
-            raise FrameRejected("epoch", "epochs of a frame without a key")
-        meta, rest, signature = self._split(header, form, frame)
-        self._check_signature(address, sender, form, frame, meta, rest, signature)
-        meta, payload = self._sections(
-            form, address, header, frame, sender, (meta, rest), self._keyring.recorded_key
-        )
-        return self._whole(self._old_chunks, address, header, sender, meta, payload)
-
-    @staticmethod
     def _whole(
-        chunks: Reassembly,
+        self,
         address: Address,
         header: Header,
         sender: Identity,
@@ -309,7 +267,7 @@ class Opener(Guarded):
         if header.kind is not FrameKind.CHUNK or payload is None:
             return Opened(header, sender, meta, payload)
         key = address.digest, sender.tag, header.incarnation, header.first_seq
-        complete = chunks.add(key, Chunk(meta, payload, bool(header.flags & Flags.LAST)))
+        complete = self.chunks.add(key, Chunk(meta, payload, bool(header.flags & Flags.LAST)))
         return (
             Opened(header, sender, *complete) if complete else Opened(header, sender, b"", None, partial=True)
         )
@@ -412,7 +370,7 @@ class Opener(Guarded):
             events = header.n_events if header.kind is FrameKind.EVENT or header.flags & Flags.LAST else 0
             now_ns = self._clock.now()[1]
             self._budgets.spend(decision, events=events, size_bytes=len(frame), now_ns=now_ns)
-        opened = self._whole(self.chunks, address, header, sender, meta, payload)
+        opened = self._whole(address, header, sender, meta, payload)
         self.replay.commit(replay, header.frame_ctr, header.first_seq + header.n_events - 1)
         if payload and len(frame) <= PREDICTED_BYTES_MAX and decision.allowed and not decision.limits:
             self._predict(address, frame, opened, decision, replay)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-__all__ = ("Lineage", "ParentRange")
+from meshfold.core.model.event import Event
+
+__all__ = ("Lineage", "ParentRange", "lineage_of")
 
 
 class ParentRange(NamedTuple):
@@ -31,3 +33,18 @@ class Lineage:
     taints: tuple[str, ...]
     time: int
     operator: str | None
+
+
+def lineage_of(event: Event[Any]) -> Lineage:
+    """Return the origin of an event."""
+    return Lineage(
+        event=event.id,
+        route=event.route.text,
+        parents=tuple(ParentRange(*row) for row in event.parent_ranges),
+        trace=event.trace,
+        causality=event.causality,
+        correlation=event.correlation,
+        taints=tuple(event.taints),
+        time=event.time,
+        operator=event.operator,
+    )

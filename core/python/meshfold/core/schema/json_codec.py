@@ -53,6 +53,17 @@ class JsonCodec:
     def __reduce__(self) -> tuple[Any, ...]:
         return (untyped_json, (self.shape,)) if self.declared is None else (json_codec, (self.declared,))
 
+    def datetime_fields(self) -> list[str]:
+        """Return the fields of a record that hold a `datetime`, and that msgspec describes as any text."""
+        if self.declared is None or _has_model(self.declared, set()):
+            return []
+        times = (msgspec.inspect.DateTimeType, msgspec.inspect.NoneType)
+        return [
+            field.encode_name
+            for field in getattr(msgspec.inspect.type_info(self.declared), "fields", ())
+            if all(isinstance(member, times) for member in getattr(field.type, "types", [field.type]))
+        ]
+
     def encode(self, value: Any) -> bytes:
         """Return the value as compact JSON that `decode` accepts."""
         if self._of is not None and not isinstance(value, self._of):

@@ -19,7 +19,7 @@ class Announcer(Protocol):
         ...
 
     async def announced(self, address: str) -> None:
-        """Return when the voters were told that this node shares a route, or did not answer."""
+        """Return when the voters were told that this node shares a route or has a use, or did not answer."""
         ...
 
 

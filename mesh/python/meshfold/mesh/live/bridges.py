@@ -10,6 +10,7 @@ from meshfold.core.errors import WiringError
 from meshfold.mesh.live.activity import Activity
 from meshfold.mesh.live.catch_up import Producer
 from meshfold.mesh.live.incoming import QUIET_BEATS, IncomingBridge
+from meshfold.mesh.live.matching import MatchedBridge, MatchingBridge
 from meshfold.mesh.live.outgoing import OutgoingBridge
 from meshfold.mesh.live.rate import RateMeter
 from meshfold.mesh.live.sent_frames import SentFrames
@@ -18,6 +19,7 @@ from meshfold.mesh.protocol.paging import ROUTES_MAX, WRITTEN_MAX
 from meshfold.mesh.protocol.records import Difference, Tally
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.rpc.write_server import WriteServer
+from meshfold.security.capability import pattern_overlap
 
 __all__ = ("Bridges", "RouteReader")
 
@@ -98,6 +100,8 @@ class Bridges:
     def __init__(self) -> None:
         self.outgoing: dict[str, OutgoingBridge] = _Table()
         self.incoming = _Table[IncomingBridge]()
+        #: those of routes with placeholders. The bridges of their matches are in `incoming`
+        self.matching = _Table[MatchingBridge]()
         #: by the tag of the producer
         self._heard: dict[bytes, _Heard] = {}
         #: the last frames of the outgoing bridges
@@ -111,6 +115,8 @@ class Bridges:
         self._uses_changed = False
         #: read from the store, so they need no heartbeats of the producers
         self.stored: dict[str, _StoredReader] = {}
+        #: the readers of the store that feed the graph, and whose routes have placeholders
+        self.stored_patterns = _Table[_StoredReader]()
         self._end_listeners: list[Callable[[bytes, bytes, bool], None]] = []
         #: accept the write requests of the shared request routes
         self.write_servers: dict[str, WriteServer] = {}
@@ -145,6 +151,37 @@ class Bridges:
         self.incoming[bridge.route.address] = bridge
         self.uses_changed()
 
+    def matching_changed(self) -> None:
+        """Note that a bridge of a route with placeholders has begun or ended. It is offered all routes that are known."""
+        self.incoming.revision += 1
+        self.uses_changed()
+
+    def reading_the_store(self, route: Route[Any]) -> RouteReader | None:
+        """The open reader of the store that brings all events of a route into the graph."""
+        readers = (self.stored.get(route.address), *self.stored_patterns.values())
+        open_readers = (reader for reader in readers if reader is not None and reader.state != "closed")
+        return next((reader for reader in open_readers if reader.route.addr.covers(route.addr)), None)
+
+    def require_apart(self, route: Route[Any], *, from_store: bool) -> None:
+        """Return if a new reader of a route would bring no event into the graph that one with another address does.
+
+        Live readers leave each other their routes. A reader of the store cannot, because it has its own position.
+
+        :raises WiringError: if it would
+        """
+        others: list[RouteReader | MatchingBridge] = [*self.stored_patterns.values()]
+        if from_store and route.placeholders:
+            others += [*self.incoming.values(), *self.matching.values()]
+            others += [reader for key, reader in list(self.stored.items()) if key == reader.route.address]
+        for other in others:
+            is_open = other.state != "closed" and other.route.addr != route.addr
+            if is_open and pattern_overlap(other.route.addr.pattern, route.addr.pattern):
+                raise WiringError(
+                    f"{route.text} has events of {other.route.text}, which this node reads already",
+                    fix="read only the route with placeholders: the graph then also has the events of each single one",
+                    item=route.text,
+                )
+
     def uses_changed(self) -> None:
         """Note that this node uses other routes than before."""
         self._uses_changed = True
@@ -156,7 +193,9 @@ class Bridges:
 
     def is_read(self, address: str) -> bool:
         """Whether an open bridge brings a route into the node's graph, live or from the store."""
-        readers = (self.incoming.get(address), self.stored.get(address))
+        readers = [self.incoming.get(address), self.matching.get(address), self.stored.get(address)]
+        wanted = Address.parse(address)
+        readers += [reader for reader in self.stored_patterns.values() if reader.route.addr.covers(wanted)]
         return any(reader is not None and reader.state != "closed" for reader in readers)
 
     def readers(self) -> list[RouteReader]:
@@ -187,7 +226,10 @@ class Bridges:
         return self._uses
 
     def _live_uses(self) -> list[str]:
-        return [bridge.use for bridge in self.incoming.values() if bridge.listens]
+        named = (bridge for bridge in self.incoming.values() if not isinstance(bridge, MatchedBridge))
+        return [bridge.use for bridge in named if bridge.listens] + [
+            bridge.use for bridge in self.matching.values() if bridge.listens
+        ]
 
     def tallies(self) -> list[Tally]:
         """The counters of all shared routes. It is the same list for as long as they stay the same; do not change it."""
@@ -220,12 +262,14 @@ class Bridges:
         self, producer: Producer, tallies: list[Tally], difference: Difference | None = None
     ) -> None:
         """Pass the tallies of a heartbeat to their bridges. Quiet ones that have not changed get one in `QUIET_BEATS`."""
-        if not tallies or not self.incoming:
+        if not tallies or not (self.incoming or self.matching):
             return
         last = self._heard.get(producer.tag) or _Heard([], [], 0, 0)
         revision = self.incoming.revision
         look = not last.beats % QUIET_BEATS
         due = tallies if look or last.revision != revision else last.due(tallies, difference)
+        if self.matching:
+            self._offer(due)
         active = [
             tally
             for tally in due
@@ -233,6 +277,15 @@ class Bridges:
             and not bridge.on_tally(producer, tally, look=look)
         ]
         self._heard[producer.tag] = _Heard(tallies, active, revision, last.beats + 1)
+
+    def _offer(self, tallies: list[Tally]) -> None:
+        """Let the bridges of routes with placeholders have the routes that nothing reads."""
+        for tally in tallies:
+            readers = self.incoming.get(tally.address), self.stored.get(tally.address)
+            if all(reader is None or reader.state == "closed" for reader in readers):
+                for bridge in self.matching.values():
+                    if bridge.offer(tally.address):
+                        break
 
     def wake(self) -> None:
         """Send what waits, because keys or policy have changed."""

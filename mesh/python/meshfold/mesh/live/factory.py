@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeVar
 
 from meshfold.consensus import Fence
 from meshfold.core import Route
@@ -14,11 +14,13 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.live.audience import Announcer, Audience
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.incoming import IncomingBridge
+from meshfold.mesh.live.matching import MatchedBridge, MatchingBridge
 from meshfold.mesh.live.outgoing import OutgoingBridge
 from meshfold.mesh.live.retained_client import RetainedClient
 from meshfold.mesh.live.sealing_rule import SealingRule
 from meshfold.mesh.live.shared_schemas import SharedSchemas
 from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.pattern_uses import PATTERNS_MAX
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.sealing import Sealing
@@ -28,6 +30,8 @@ from meshfold.mesh.rpc.write_client import check_request_route
 from meshfold.mesh.rpc.write_server import WriteServer
 
 __all__ = ("BridgeFactory",)
+
+Reader = TypeVar("Reader", bound=IncomingBridge)
 
 #: The flow policy of a bridge where neither the caller, the route nor the graph has one: publishers never wait for other nodes.
 DEFAULT_FLOW: Final = FlowPolicy("propagate", None, "none", "queued", "drop_oldest")
@@ -89,6 +93,12 @@ class BridgeFactory:
                     item=route.text,
                 )
             return known
+        if route.placeholders:
+            raise WiringError(
+                f"{route.text} has placeholders, so it can only be read",
+                fix="publish on a single route, such as `route.of(node.name)`",
+                item=route.text,
+            )
         if route.addr.layer == "ephemeral":
             raise WiringError(
                 f"{route.text} is ephemeral, so it is private to its process",
@@ -143,37 +153,69 @@ class BridgeFactory:
         self._bridges.write_servers[route.address] = server
         return server
 
-    def read(self, route: Route[Any]) -> IncomingBridge:
+    def read(self, route: Route[Any]) -> IncomingBridge | MatchingBridge:
         """Read a route, or return its open bridge: whole events with PAYLOAD_OPEN, else metadata only."""
-        trust = self._trust
-        known = self._bridges.incoming.get(route.address)
+        bridges = self._bridges
+        known = bridges.incoming.get(route.address) or bridges.matching.get(route.address)
         if known is not None and known.state not in ("closed", "failed"):
             return known
-        if (stored := self._bridges.stored.get(route.address)) is not None and stored.state != "closed":
+        if (stored := bridges.stored.get(route.address)) is not None and stored.state != "closed":
             raise WiringError(
                 f"{route.text} is read from the store already", fix="use that bridge", item=route.text
             )
-        self._bridges.stored.pop(route.address, None)
-        trust.require(Action.META_READ, route)
-        form: Literal["d", "m"] = "d" if trust.allows(Action.PAYLOAD_OPEN, route) else "m"
-        self._bridges.check_room_to_read(route)
+        bridges.require_apart(route, from_store=False)
+        bridges.stored.pop(route.address, None)
+        self._trust.require(Action.META_READ, route)
+        form: Literal["d", "m"] = "d" if self._trust.allows(Action.PAYLOAD_OPEN, route) else "m"
+        bridges.check_room_to_read(route)
+        bridge = (
+            self._read_matches(route, form)
+            if route.placeholders
+            else self._read_single(IncomingBridge, form, self._scope, route)
+        )
+        if known is not None and known.state == "failed":
+            known.close()
+        self._scope.call_soon_threadsafe(self._announcer.seek)
+        return bridge
+
+    def _read_matches(self, route: Route[Any], form: Literal["d", "m"]) -> MatchingBridge:
+        if sum(bridge.state != "closed" for bridge in self._bridges.matching.values()) >= PATTERNS_MAX:
+            raise WiringError(
+                f"cannot read {route.text}: a node can read at most {PATTERNS_MAX} routes with placeholders live",
+                fix="use several nodes",
+                item=route.text,
+            )
+        self._me.graph.flow.declare(route)
+        bridge = self._bridges.matching[route.address] = MatchingBridge(
+            self._me.clock,
+            self._connection,
+            self._scope,
+            route,
+            form=form,
+            policy_sync=self._policy_sync,
+            announcer=self._announcer,
+            create=partial(self._read_single, MatchedBridge, form),
+            on_change=self._bridges.matching_changed,
+        )
+        return bridge
+
+    def _read_single(
+        self, kind: type[Reader], form: Literal["d", "m"], scope: Scope, route: Route[Any]
+    ) -> Reader:
         # So the key is here before the first frame, also if no voter runs by then.
         self._scope.call_soon_threadsafe(partial(self._trust.wildcard_routes.want, form, route.addr))
-        bridge = IncomingBridge(
+        bridge = kind(
             self._me,
-            trust,
+            self._trust,
             self._sealing,
             self._connection,
             self._records,
-            self._scope,
+            scope,
             route,
             form=form,
             policy_sync=self._policy_sync,
             retained=self._retained,
             on_end=self._bridges.uses_changed,
         )
-        if known is not None and known.state == "failed":
-            known.close()
         self._bridges.add_incoming(bridge)
-        self._scope.call_soon_threadsafe(self._announcer.seek)
         return bridge

@@ -19,8 +19,8 @@ __all__ = ("EventName", "GraphEvents")
 #: Handled events that are remembered.
 REMEMBERED_MAX: Final = 16_384
 
-#: The producer, the incarnation and the number of an event.
-EventName = tuple[bytes, bytes, int]
+#: The source of an event, as in `Batch`, and its number.
+EventName = tuple[bytes, int]
 
 
 class GraphEvents:
@@ -57,7 +57,8 @@ class GraphEvents:
     def handled(self, events: Sequence[WaitingEvent[int]]) -> None:
         """Note that the handler has returned for events."""
         for waiting in events:
-            self.handled_last.append((waiting.event.producer, waiting.event.incarnation, waiting.event.seq))
+            event = waiting.event
+            self.handled_last.append((event.route.tag + event.producer + event.incarnation, event.seq))
         self._finish(events)
 
     def _finish(self, events: Sequence[WaitingEvent[int]]) -> None:

@@ -250,9 +250,12 @@ class IncomingBridge(Bridge):
             retained.began = None
         else:
             self._mismatches.ended(producer)
-        self._feed.push_retained(
-            producer, retained, next_seq, taints, follows=self._catch_up.follows(producer)
-        )
+        follows = self._catch_up.follows(producer)
+        if not follows and (waiting_seq := self._gate.first_waiting_seq(producer)) is not None:
+            # The rest comes with the frames that wait for their key.
+            next_seq = min(next_seq, max(1, waiting_seq))
+            retained.events = [event for event in retained.events if event.seq < next_seq]
+        self._feed.push_retained(producer, retained, next_seq, taints, follows=follows)
 
     def on_tally(self, producer: Producer, tally: Tally, *, look: bool) -> bool:
         """Apply a producer's tally: events that it sent and this node does not have are lost.
@@ -276,6 +279,9 @@ class IncomingBridge(Bridge):
         return False
 
     def _apply(self, producer: Producer, tally: Tally) -> None:
+        if self._state == "closed":
+            # The producer does not know that yet. What it sends from now on is not offered to this bridge.
+            return
         if self._catch_up.follows(producer) and not self._feed.intake.converters.knows(tally.schema_id):
             what = f"{self.route.text} is shared with another schema, {tally.schema_name}, which is not described"
             self._mismatches.add(producer, SchemaMismatch(what, route=self.route.text))

@@ -26,7 +26,7 @@ __all__ = ("Intake",)
 
 
 class Intake:
-    """Takes in the batches of one route.
+    """Takes in the batches of one route, or of all that its placeholders match.
 
     :param reject: counts a refusal, by its reason and its route
     """
@@ -84,7 +84,9 @@ class Intake:
         """
         payload = self.convert(batch.schema_id, batch.payload, batch.description)
         all_taints = list(self._taints_of(batch, taints))
-        events = batch_events(self.route, batch.meta, payload, batch.producer, batch.incarnation, all_taints)
+        key = self.route.addr.key_of(batch.route.addr)
+        route = self.route if key is None else batch.route
+        events = batch_events(route, batch.meta, payload, batch.producer, batch.incarnation, all_taints, key)
         return events[batch.seen :]
 
     def _taints_of(self, batch: Batch, taints: Sequence[Taint]) -> tuple[Taint, ...]:

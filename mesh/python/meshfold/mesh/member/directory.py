@@ -15,6 +15,8 @@ from msgspec import structs
 
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.pattern_uses import PatternUses
+from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.protocol.records import Difference, Heartbeat
 from meshfold.security import Identity, IssuerCertificate, Trust, WrapRecord
 from meshfold.security.identity import SKEW_MS
@@ -88,6 +90,7 @@ class Directory:
         self._wraps: dict[bytes, WrapRecord] = {}
         #: the nodes whose last heartbeat names a route: by address its owners, by `FORM ADDRESS` its users; with since when, in ms
         self._naming: dict[str, dict[bytes, int]] = {}
+        self.pattern_uses = PatternUses()
         #: rises when a node appears, returns, ends, or names other routes
         self.revision = 0
 
@@ -244,6 +247,8 @@ class Directory:
 
     def _index(self, tag: bytes, gone: Collection[str], new: Collection[str]) -> None:
         self.revision += bool(gone or new)
+        if gone or new:
+            self.pattern_uses.change(tag, gone, new, self._clock.now_ms())
         for name in gone:
             tags = self._naming.get(name, {})
             if tags.pop(tag, None) is not None and not tags:
@@ -257,12 +262,12 @@ class Directory:
 
     def users(self, form: str, address: str, within_s: float = MEMBER_TIMEOUT_S) -> list[bytes]:
         """The tags of the nodes that use a route in one form, were heard within a time, and have not closed."""
-        tags = self._naming.get(f"{form} {address}")
-        return [tag for tag in tags if not self.gone(tag, within_s)] if tags else []
+        tags = self.pattern_uses.users(form, address) | self._naming.get(f"{form} {address}", {})
+        return [tag for tag in tags if not self.gone(tag, within_s)]
 
     def uses_since_ms(self, tag: bytes, use: str) -> int | None:
         """Since when the heartbeats of a node name a use, by the wall clock. None if they do not."""
-        return self._naming.get(use, {}).get(tag)
+        return self._naming.get(use, {}).get(tag) or self.pattern_uses.users(*RouteUse.parse(use)).get(tag)
 
     def shared_addresses(self) -> list[str]:
         """The routes that a node has shared in its last heartbeat."""

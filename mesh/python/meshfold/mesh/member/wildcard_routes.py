@@ -2,15 +2,20 @@
 
 Keys are derived from those of prefixes. For `*/kiln/reading` the prefix before the `*` would open every route, so a node gets a key for
 each route that it names instead. It names those that it has needed a key for, and the voters send the next ones with each rotation.
+
+One query names at most `NAMED_ROUTES_MAX`. A node that needs more asks again and again, and keeps the keys of those that it names no
+more. When it misses one of these, there was a rotation, so it asks for them all.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
 
 from meshfold.core import Address
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.credentials import NAMED_ROUTES_MAX
+from meshfold.mesh.protocol.paging import ROUTES_MAX
 from meshfold.security.capability import has_wildcard, matches
 from meshfold.security.key_tree import key_classes
 
@@ -18,17 +23,28 @@ __all__ = ("WildcardRoutes",)
 
 
 class WildcardRoutes:
-    """The routes of one node. Beyond `NAMED_ROUTES_MAX` it forgets the oldest, and names it again when it misses its key."""
+    """The routes of one node. Each of its tables is an ordered set of addresses."""
 
     def __init__(self, me: ThisNode) -> None:
         self._me = me
         #: has the voters asked for keys
         self.refresh: Callable[[], object] = lambda: None
+        self._waiting: dict[str, None] = {}
         self._named: dict[str, None] = {}
+        self._named_earlier: dict[str, None] = {}
 
-    @property
-    def named(self) -> list[str]:
-        """The addresses for the next query for keys."""
+    def name_next(self) -> list[str]:
+        """Return the addresses for a query for keys. If further ones wait, another query follows."""
+        for address in list(self._waiting)[: NAMED_ROUTES_MAX // 2]:
+            del self._waiting[address]
+            self._named[address] = None
+        for address in list(self._named)[:-NAMED_ROUTES_MAX]:
+            del self._named[address]
+            self._named_earlier[address] = None
+        for address in list(islice(self._named_earlier, max(0, len(self._named_earlier) - ROUTES_MAX))):
+            del self._named_earlier[address]
+        if self._waiting:
+            self.refresh()
         return list(self._named)
 
     def want(self, key_class: str, address: Address) -> bool:
@@ -41,9 +57,14 @@ class WildcardRoutes:
             for capability in grant.capabilities
         ):
             return False
-        if address.text not in self._named:
-            if len(self._named) >= NAMED_ROUTES_MAX:
-                del self._named[next(iter(self._named))]
-            self._named[address.text] = None
+        text = address.text
+        if text in self._named:
+            # It is named last, so that it stays until its key is here.
+            self._named[text] = self._named.pop(text)
+        elif text not in self._waiting and len(self._waiting) < ROUTES_MAX:
+            self._waiting[text] = None
+            if text in self._named_earlier:
+                self._waiting |= self._named_earlier
+                self._named_earlier = {}
             self.refresh()
         return True

@@ -46,8 +46,8 @@ class Everyday(Declares):
         super().__init__()
         #: held while a bridge is looked up or made, because any thread may be the first to use a route
         self._bridging = threading.Lock()
-        #: has the streams of durable routes, and nothing else
-        self._tails: Graph | None = None
+        #: have the streams of durable routes, and nothing else
+        self._tail_graphs: dict[str, Graph] = {}
         self._pipes = Pipes(self._node, self._read_live)
         self._work_outputs = WorkOutputs()
 
@@ -130,11 +130,11 @@ class Everyday(Declares):
         """
         since_ns = SystemClock.wall_ns()
         has_history = check_route(r).contract in ("at_least_once", "effectively_once")
-        graph = self._tail_graph() if has_history else self._node.graph
+        graph = self._tail_graph(r) if has_history else self._node.graph
         is_latest = r.contract == "latest"
         stream = graph.stream(r, replay_latest=is_latest, capacity=capacity, overflow="drop_oldest")
         if not r.is_durable:
-            stream.leave_out(partial(self._is_retained, r, since_ns))
+            stream.leave_out(partial(self._is_retained, since_ns))
         try:
             read = partial(self._tail, r, since_ns) if has_history else partial(self._read_once, r, since_ns)
             self._declare(f"the stream of {r.text}", read)
@@ -143,15 +143,18 @@ class Everyday(Declares):
             raise
         return stream
 
-    def _tail_graph(self) -> Graph:
+    def _tail_graph(self, r: Route[Any]) -> Graph:
+        """Return the graph for the streams of a durable route. One with placeholders has its own, or events would come twice."""
+        name = r.address if r.placeholders else ""
         with self._bridging:
-            self._tails = self._tails or Graph()
-            return self._tails
+            if name not in self._tail_graphs:
+                self._tail_graphs[name] = Graph()
+            return self._tail_graphs[name]
 
     def _tail(self, r: Route[Any], since_ns: int, session: Session) -> None:
         session.trust.require(Action.META_READ, r)
         since = _instant(since_ns)
-        session.scope.call_soon_threadsafe(lambda: session.store.routes.tail(r, self._tail_graph(), since))
+        session.scope.call_soon_threadsafe(lambda: session.store.routes.tail(r, self._tail_graph(r), since))
 
     def _read_once(self, r: Route[Any], since_ns: int, session: Session) -> None:
         with self._bridging:
@@ -170,10 +173,10 @@ class Everyday(Declares):
             self._work_outputs.watch(session, bridge, read_stored)
         return bridge
 
-    def _is_retained(self, r: Route[Any], since_ns: int, event: Event[Any]) -> bool:
+    def _is_retained(self, since_ns: int, event: Event[Any]) -> bool:
         """Whether an event is an older value that the bridge has fetched when it began. No other is judged by a clock."""
         session = self._connected() if event.time < since_ns else None
-        bridge = None if session is None else session.bridges.incoming.get(r.address)
+        bridge = None if session is None else session.bridges.incoming.get(event.route.address)
         return bridge is not None and event.seq < bridge.inlet.attach_seq(event.producer, event.incarnation)
 
     def pipe(self, r: Route[T]) -> Pipeline[T]:

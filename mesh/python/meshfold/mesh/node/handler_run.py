@@ -132,7 +132,9 @@ class HandlerRun(Bridge):
 
     async def _handle_live(self, scope: Scope, contract: str | None) -> None:
         """Return when the route has become durable."""
-        known = self._bridges.incoming.get(self.route.address)
+        known = self._bridges.incoming.get(self.route.address) or self._bridges.matching.get(
+            self.route.address
+        )
         bridge = self._read_live(contract)
         what = f"the handler {self._spec.name} of {self.route.text}"
         calls = self._calls = HandlerCalls[int](
@@ -157,8 +159,7 @@ class HandlerRun(Bridge):
 
     def _read_live(self, contract: str | None) -> Bridge | None:
         """Return the bridge that brings the route into the graph. None if a reader of the store does that already."""
-        stored = self._bridges.stored.get(self.route.address)
-        if stored is not None and stored.state != "closed":
+        if self._bridges.reading_the_store(self.route) is not None:
             return None
         if contract == "latest":
             return self._store.routes.read(self.route, ReadOptions("latest", None, None))

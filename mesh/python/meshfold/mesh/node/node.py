@@ -39,9 +39,10 @@ from meshfold.mesh.node.everyday import Everyday
 from meshfold.mesh.node.handling import HandlesEvents
 from meshfold.mesh.node.inspector import Inspector
 from meshfold.mesh.node.loop_thread import LoopThread
-from meshfold.mesh.node.recording import Recording, ReplayedRecording, begin_recording
+from meshfold.mesh.node.reading_history import ReadsHistory
 from meshfold.mesh.node.session import Session
 from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
+from meshfold.mesh.protocol.event_search import Effect, FoundLineage
 from meshfold.mesh.protocol.flow_totals import FlowAudit
 from meshfold.mesh.protocol.lineage import Cause
 from meshfold.mesh.protocol.report import Report
@@ -68,7 +69,7 @@ def _text(path: str | Path | None) -> str | None:
     return None if path is None else str(path)
 
 
-class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
+class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory):
     """A member of a mesh: a local graph, and bridges that carry its routes.
 
     Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With `with` it runs in its own
@@ -484,33 +485,6 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
             )
         )
 
-    def record(self, r: Route[Any], path: str | Path) -> Reply[Recording]:
-        """Write the sealed frames of a route to a new file, until the recording is closed. `replay` opens them.
-
-        The frames stay sealed, so the file discloses no more than the broker sees.
-
-        :raises GrantDenied: if this node holds no grant with META_READ on the route
-        :raises ConfigError: if the file exists, or cannot be written
-        """
-        session = self._running()
-        return self._reply(
-            begin_recording(
-                session.me, session.trust.directory, session.trust.book, session.connection, r, Path(path)
-            )
-        )
-
-    def replay(self, r: Route[Any], path: str | Path) -> Reply[ReplayedRecording]:
-        """Open a recording of a route. Return its events in order, and the number of refused frames by reason.
-
-        It needs REPLAY_READ, with META_READ for metadata and PAYLOAD_OPEN for payloads. Frames whose key this node does not get
-        from the voters are refused as `epoch`.
-
-        :raises GrantDenied: if this node holds no grant with REPLAY_READ on the route
-        :raises ConfigError: if the file is not a recording of the route
-        :raises TransportTimeout, NoQuorum: if the voters do not answer
-        """
-        return self._reply(self._running().replay(r, Path(path)))
-
     @staticmethod
     def _check_contract(contract: str) -> None:
         if contract not in CONTRACTS:
@@ -625,6 +599,37 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork):
         :raises WiringError: if `event_id` is not an event id
         """
         return self._reply(self.inspector.why(event_id))
+
+    def find_lineage(
+        self,
+        *,
+        route: Route[Any] | str | None = None,
+        trace: bytes | str | None = None,
+        correlation: str | None = None,
+        limit: int = 20,
+    ) -> Reply[FoundLineage]:
+        """The newest events that fit all that is given, each with its causes as `why` has them.
+
+        All nodes search what they retain, on the routes that this node may read. `silent` has those that did not answer.
+
+        :param trace: a trace id, as 16 bytes or 32 hex digits
+        :param limit: 1 to 256
+        :raises WiringError: if nothing is given, or a route, trace id or limit is not valid
+        """
+        from meshfold.core.kernel.lineage_search import EventFilter
+        from meshfold.mesh.node.mesh_search import MeshSearch
+
+        wanted = EventFilter.of(route, trace, correlation)
+        return self._reply(MeshSearch(self.inspector).lineage(wanted, limit))
+
+    def effects(self, event_id: str) -> Reply[Effect]:
+        """What an event has caused on the nodes of this site, as a tree of at most 256 events that they still retain.
+
+        :raises WiringError: if `event_id` is not an event id
+        """
+        from meshfold.mesh.node.mesh_search import MeshSearch
+
+        return self._reply(MeshSearch(self.inspector).effects(event_id))
 
     def audit_flow(self, *, values: bool = False) -> Reply[FlowAudit]:
         """The accounting of every route at every other node that reads it: `offered = delivered + dropped + pending`.

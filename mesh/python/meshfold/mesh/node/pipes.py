@@ -85,8 +85,8 @@ class Pipes:
         session.scope.call_soon_threadsafe(lambda: self._read(session))
 
     def _require_position(self, route: Route[Any]) -> None:
-        reader = self._unsaved.get(route.address)
-        if reader is not None and reader.state != "closed":
+        readers = (reader for reader in self._unsaved.values() if reader.state != "closed")
+        if any(reader.route.addr.covers(route.addr) for reader in readers):
             raise WiringError(
                 f"an earlier pipeline reads {route.text} from its beginning, so each run would publish all results again",
                 fix="install the pipelines that end with `into` first, or all of them before the node is entered",
@@ -95,11 +95,13 @@ class Pipes:
 
     def _read(self, session: Session) -> None:
         with self._lock:
-            waiting = self._waiting
+            # A route with placeholders comes first, because its reader also brings the routes that match.
+            waiting = sorted(self._waiting.values(), key=lambda wanted: -len(wanted.route.placeholders))
             self._waiting = {}
-            for route, resumes in () if session.scope.closing else waiting.values():
+            for route, _ in () if session.scope.closing else waiting:
                 if route.address in self._written or session.bridges.is_read(route.address):
                     continue
+                resumes = any(other.resumes and route.addr.covers(other.route.addr) for other in waiting)
                 if _has_history(route):
                     self._read_stored(route, resumes)
                 elif route.is_durable:

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 
-from meshfold.core import EdgeInfo, Graph, Route
+from meshfold.core import Address, EdgeInfo, Graph, Route
 from meshfold.core.model.registry import Action
 from meshfold.mesh.live import OutgoingBridge
 from meshfold.mesh.live.bridges import Bridges, RouteReader
@@ -203,7 +203,9 @@ class _Tables:
         graphs: dict[str | None, Graph] = {None: self._me.graph}
         graphs |= {term.spec.name.text: term.graph for term in self._terms}
         edges = ((task, edge) for task, graph in graphs.items() for edge in graph.flow.edges())
-        return _grouped((edge.route.text, (task, edge)) for task, edge in edges if edge.kind != "tap")
+        return _grouped(
+            (edge.route.text, (task, edge)) for task, edge in edges if edge.kind not in ("tap", "placeholder")
+        )
 
     @cached_property
     def _traces(self) -> dict[str, str]:
@@ -214,7 +216,15 @@ class _Tables:
             return "share"
         if route.text in self._task_directions:
             return self._task_directions[route.text]
-        return "read" if route.text in self._readers else "local"
+        is_matched = any(pattern.covers(route.addr) for pattern in self._read_patterns)
+        return "read" if is_matched or route.text in self._readers else "local"
+
+    @cached_property
+    def _read_patterns(self) -> list[Address]:
+        """Those of the routes with placeholders that this node reads into its graph."""
+        bridges = self._bridges
+        live = [bridge.route.addr for bridge in bridges.matching.values()]
+        return live + [reader.route.addr for reader in bridges.stored_patterns.values()]
 
     def _route_rows(self, name: str) -> list[RouteRow]:
         route = self._routes.get(name)

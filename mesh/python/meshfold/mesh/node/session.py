@@ -12,7 +12,6 @@ import contextlib
 import math
 from collections.abc import Callable
 from functools import cached_property, partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshfold.core import Graph, Route
@@ -47,8 +46,8 @@ from meshfold.mesh.node.handlers import NodeHandlers
 from meshfold.mesh.node.hints import Hints
 from meshfold.mesh.node.inspector import Inspector
 from meshfold.mesh.node.producers import Producers
-from meshfold.mesh.node.recording import ReplayedRecording, replay_file
 from meshfold.mesh.node.reporter import Reporter
+from meshfold.mesh.node.retained_search import answer_event_search
 from meshfold.mesh.node.route_tables import RouteTables
 from meshfold.mesh.node.span_attributes import span_attributes
 from meshfold.mesh.presence.contacts import Contacts
@@ -352,6 +351,7 @@ class Session:
             producers,
         )
         answer_graph_queries(me, trust, responder, self.failover.graph)
+        answer_event_search(me, trust, responder, self.failover)
         PayloadServer(
             me,
             trust,
@@ -411,14 +411,6 @@ class Session:
         if options is not None:
             self.store.routes.reserve_name(route, options, run)
         return run
-
-    async def replay(self, route: Route[Any], path: Path) -> ReplayedRecording:
-        """See `Node.replay`."""
-        trust = self.trust
-        earlier_keys = self.store.routes.log.opener.earlier_keys
-        return await replay_file(
-            self.me, trust.directory, trust.book, self.sealing.opener, earlier_keys, route, path
-        )
 
     def site_parts(self) -> Parts:
         """Return the parts that links between sites need."""

@@ -12,15 +12,18 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
+from meshfold.core import Address
 from meshfold.core.model.registry import Action
 from meshfold.mesh.live.audience import Audience
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.authorization import grants_about
+from meshfold.mesh.member.pattern_uses import is_pattern, uses_among
 from meshfold.mesh.member.route_claims import RouteUse, parse_address
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.records import Heartbeat, Tally
 from meshfold.mesh.protocol.subjects import Subjects
+from meshfold.security.capability import pattern_overlap
 
 __all__ = ("Addressed", "Contacts")
 
@@ -121,10 +124,8 @@ class Contacts:
         for tag, their_uses in list(self._contacts()):
             if tag in voters:
                 continue
-            shared = sorted({places[use.address] for use in their_uses if use.address in places})
-            used = [
-                text for text, address in uses if self._trust.book.probe(tag, Action.OWN, address).allowed
-            ]
+            shared = sorted({places[use.address] for use in uses_among(their_uses, places)})
+            used = [text for text, address in uses if self._may_own(tag, address)]
             if shared or used:
                 groups.setdefault((tuple(shared), tuple(used)), []).append(tag)
             elif not self._trust.is_voter:
@@ -136,6 +137,17 @@ class Contacts:
             cut = self._cut(heartbeat, [heartbeat.routes[place] for place in routes], list(reads))
             parts += self._split(list(routes), cut, tags)
         return parts
+
+    def _may_own(self, tag: bytes, address: Address) -> bool:
+        """Whether a node may share a route, or one that matches it."""
+        book = self._trust.book
+        if not address.placeholders:
+            return book.probe(tag, Action.OWN, address).allowed
+        return any(
+            capability.actions & Action.OWN and pattern_overlap(capability.pattern, address.pattern)
+            for grant in book.grants_of(tag)
+            for capability in grant.capabilities
+        )
 
     def _forget(self, tag: bytes) -> None:
         """Drop the heartbeat of a former contact. If it is silent or retired, nobody will tell how far it got."""
@@ -167,15 +179,18 @@ class Contacts:
         for tag in directory.tags():
             last = directory.last(tag)
             if last is not None and not directory.gone(tag, SILENT_S):
-                yield tag, [RouteUse.parse(text) for text in last.reads]
+                # Until it has seen our grant, it does not know that its placeholders concern us.
+                patterns = sorted(filter(is_pattern, self.audience.introduced.get(tag, ())))
+                yield tag, [*map(RouteUse.parse, last.reads), *patterns]
         for tag, uses in self.audience.introduced.items():
             if directory.last(tag) is None or directory.gone(tag, SILENT_S):
                 yield tag, sorted(use for use in uses if use.form)
 
     def follow(self, uses: list[RouteUse], heartbeat: Heartbeat) -> Heartbeat:
         """Note that a node uses our routes without sending heartbeats. Return the part of ours that concerns it."""
+        uses = list(uses_among(uses, self._bridges.outgoing))
         for use in uses:
-            if use.form == "m" and use.address in self._bridges.outgoing:
+            if use.form == "m":
                 self.audience.metadata_asked(use.address)
         addresses = {use.address for use in uses}
         return self._cut(heartbeat, [tally for tally in heartbeat.routes if tally.address in addresses], [])

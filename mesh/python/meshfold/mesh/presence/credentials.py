@@ -228,7 +228,7 @@ class Credentials:
     async def _ask_keys(self, ask_s: float) -> MemberKeys:
         grants = [grant.raw for grant in self._me.grants.values()]
         request = FetchKeys(
-            grants, nonce=os.urandom(16), login=True, routes=self._trust.wildcard_routes.named
+            grants, nonce=os.urandom(16), login=True, routes=self._trust.wildcard_routes.name_next()
         )
         try:
             answer = await self._voter_client.ask(KEYS, request, ask_s, self._prove)

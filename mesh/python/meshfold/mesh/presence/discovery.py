@@ -107,7 +107,7 @@ class Discovery:
             self.seek()
 
     async def announced(self, address: str) -> None:
-        """Return when the voters were told that this node shares a route, or did not answer."""
+        """Return when the voters were told that this node shares a route or has a use, or did not answer."""
         if not self._started or self._scope.closing:
             return
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -23,6 +23,7 @@ from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.catch_up import Producer
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.introduced import Introduced
+from meshfold.mesh.member.pattern_uses import uses_among
 from meshfold.mesh.member.policy_sync import OTHER_LIFE
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.route_claims import RouteUse, parse_address
@@ -290,7 +291,7 @@ class HeartbeatReceiver:
         return self._uses_ours(set(heartbeat.reads).difference(last.reads if last is not None else ()))
 
     def _uses_ours(self, uses: Iterable[str]) -> bool:
-        return any(RouteUse.parse(use).address in self._bridges.outgoing for use in uses)
+        return any(uses_among(list(map(RouteUse.parse, uses)), self._bridges.outgoing))
 
     def _take(
         self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat, difference: Difference | None = None

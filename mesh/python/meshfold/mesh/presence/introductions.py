@@ -13,6 +13,7 @@ from msgspec import structs
 from meshfold.core.errors import FrameRejected, TransportTimeout
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.directory import MEMBERS_MAX
+from meshfold.mesh.member.pattern_uses import is_pattern
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.member.this_node import ThisNode
@@ -68,8 +69,9 @@ class Introductions:
         return self._incomplete or bool(self._without_owner())
 
     def _without_owner(self) -> set[str]:
+        """Placeholders need none: a new producer asks the voters itself."""
         owners = self._trust.directory.owners
-        return {use for use in self._bridges.reads() if not owners(RouteUse.parse(use).address)}
+        return {str(use) for use in self._bridges.uses() if not owners(use.address) and not is_pattern(use)}
 
     def _due(self) -> list[str]:
         names = [*self._bridges.outgoing, *self._bridges.reads()]
@@ -142,7 +144,11 @@ class Introductions:
         """The contacts for routes that this node still has, and has not asked about."""
         used = {RouteUse.parse(use).address for use in self._bridges.reads() if use not in asked}
         kept = {
-            tag: {use for use in routes if (use.address not in asked if use.form else use.address in used)}
+            tag: {
+                use
+                for use in routes
+                if (use.address not in asked and not is_pattern(use) if use.form else use.address in used)
+            }
             for tag, routes in self._contacts.audience.introduced.items()
         }
         return {tag: routes for tag, routes in kept.items() if routes}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Awaitable, Callable
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -10,7 +11,7 @@ import msgspec
 from meshfold.mesh.base.durations import duration_text
 from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
 from meshfold.mesh.protocol.live import ChunkQuery
-from meshfold.mesh.protocol.paging import ROUTES_MAX, Page
+from meshfold.mesh.protocol.paging import ROUTES_MAX, Page, RouteName
 
 __all__ = (
     "CHECKED_MAX",
@@ -75,6 +76,7 @@ __all__ = (
     "WantedRetention",
     "Writer",
     "chunk_id",
+    "list_routes",
 )
 
 
@@ -179,7 +181,7 @@ class Declared(Record, frozen=True):
 
 
 class FollowRoutes(Record, frozen=True):
-    """The query `durable_follow`: deliver routes to a subject in the sender's inbox."""
+    """The query `durable_follow`: deliver routes to a subject in the sender's inbox. They may have placeholders."""
 
     routes: Annotated[list[str], msgspec.Meta(min_length=1, max_length=FOLLOWED_MAX)]
     #: the last token of that subject
@@ -254,6 +256,10 @@ class ListRoutes(Record, frozen=True):
     """The query `durable_routes`: the durable routes that the sender may read, behind an address."""
 
     after: str = ""
+    #: only those that it matches, as in a grant
+    pattern: RouteName = ">"
+    #: whether each is to have its `state`
+    states: bool = False
 
 
 class ListedRoute(Record, frozen=True):
@@ -262,6 +268,7 @@ class ListedRoute(Record, frozen=True):
     address: str
     contract: str
     secrecy: Literal["sealed", "group", "none"]
+    state: RouteState | None = None
 
 
 class RoutePage(Record, frozen=True):
@@ -459,6 +466,19 @@ class ChunkWriter(Record, frozen=True):
     """The identity record of the producer of a chunk."""
 
     identity: bytes
+
+
+async def list_routes(
+    ask: Callable[[ListRoutes], Awaitable[RoutePage]], pattern: str = ">", *, states: bool = False
+) -> list[ListedRoute]:
+    """Return the routes of all pages of `durable_routes`. Raises what `ask` does."""
+    listed: list[ListedRoute] = []
+    while len(listed) < ROUTES_MAX:
+        page = await ask(ListRoutes(listed[-1].address if listed else "", pattern, states))
+        listed += page.routes
+        if not page.more or not page.routes:
+            break
+    return listed
 
 
 def chunk_id(producer: bytes, chunk: ChunkQuery) -> bytes:

@@ -14,8 +14,10 @@ from msgspec import structs
 
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, WiringError
+from meshfold.core.model.ids import parse_event_id
 from meshfold.core.model.registry import Action
 from meshfold.mesh.protocol.call import AnswerT
+from meshfold.mesh.protocol.event_search import FoundEvent, FoundEvents
 from meshfold.mesh.protocol.lineage import Cause, check_depth
 from meshfold.mesh.protocol.node_queries import AuditTail, LatestEvent
 from meshfold.mesh.protocol.paging import ROUTES_MAX
@@ -65,6 +67,8 @@ class _Checks:
                 return structs.replace(
                     answer, spans=[span for span in answer.spans if self._has(span.route, _ANY)]
                 )
+            case FoundEvents():
+                return structs.replace(answer, events=list(filter(self._may_show, answer.events)))
             case Cause():
                 check_depth(answer, sender.name)
                 self._require_grant(answer.route)
@@ -90,6 +94,9 @@ class _Checks:
             next=rows.next,
             schemas=rows.schemas,
         )
+
+    def _may_show(self, row: FoundEvent) -> bool:
+        return self._has(row.route, _ANY) and _address(row.route).tag == parse_event_id(row.event)[2]
 
     def _may_describe(self, row: RouteRow) -> bool:
         return self._has(row.address, _NEEDED[row.direction]) and _address(row.address).short == row.route

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Final
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
 
+from meshfold.core import Route
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.live.rate import RateMeter
 from meshfold.mesh.protocol.route_rows import FlowRow
@@ -17,6 +18,8 @@ __all__ = ("Account", "Accounts")
 
 #: Incarnations that have an account. A route's history can have any number.
 INCARNATIONS_MAX: Final = 128
+#: The producer and the incarnation of events that have no account of their own.
+_NOBODY: Final = b"", b""
 
 
 @dataclass(slots=True)
@@ -51,7 +54,7 @@ class Accounts:
     """
 
     def __init__(
-        self, route: str, now_ns: int, forgotten: Callable[[bytes, bytes], object] | None = None
+        self, route: Route[Any], now_ns: int, forgotten: Callable[[bytes, bytes], object] | None = None
     ) -> None:
         self._route = route
         self._forgotten = forgotten
@@ -60,6 +63,9 @@ class Accounts:
 
     def of(self, batch: Batch) -> Account:
         """Return the account of a batch's incarnation."""
+        if self._route.addr.placeholders:
+            # The matches of a route with placeholders have one account together, however many there are.
+            return self._accounts.setdefault(_NOBODY, Account())
         ids = batch.producer, batch.incarnation
         account = self._accounts[ids] = self._accounts.pop(ids) if ids in self._accounts else Account()
         if batch.last_seq > account.highest_seq:
@@ -97,10 +103,12 @@ class Accounts:
         """
         accounts = dict(self._accounts)
         if unseen or not accounts:
-            accounts[b"", b""] = Account(offered=unseen, dropped=Counter(expired=unseen))
+            known = accounts.get(_NOBODY, Account())
+            dropped = known.dropped + Counter(expired=unseen)
+            accounts[_NOBODY] = replace(known, offered=known.offered + unseen, dropped=dropped)
         return [
             FlowRow(
-                route=self._route,
+                route=self._route.text,
                 reader=reader,
                 task=task,
                 producer=producer.hex(),

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final
+from itertools import compress
+from typing import Any, Final, NamedTuple
 
 from meshfold.core import Route
 from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError
+from meshfold.mesh.member.route_claims import parse_address
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.source import Source
 
@@ -18,8 +20,21 @@ PAUSE_S: Final = 0.1
 #: An acknowledgement is tried so often, with this pause in seconds.
 ACKNOWLEDGE_ATTEMPTS: Final = 150
 ACKNOWLEDGE_S: Final = 2.0
-#: Producers that are acknowledged: those that were heard last.
+#: Producers of one route that are acknowledged: those that were heard last.
 ACKNOWLEDGED_MAX: Final = 256
+#: Acknowledgements that are sent at once, and in a second. So a reader of a large fleet spends little time on them.
+AT_ONCE_MAX: Final = 256
+PER_S: Final = 50
+
+
+class _Producer(NamedTuple):
+    address: str
+    tag: bytes
+
+
+class _Mark(NamedTuple):
+    incarnation: bytes
+    seq: int
 
 
 class Acknowledger:
@@ -38,23 +53,42 @@ class Acknowledger:
 
     async def run(self) -> None:
         """Acknowledge until cancelled."""
-        told: dict[bytes, tuple[bytes, int]] = {}
+        told: dict[_Producer, _Mark] = {}
         attempts = 0
         while True:
             if await wait_for_event(self._was_saved, ACKNOWLEDGE_S if attempts else None):
                 attempts = ACKNOWLEDGE_ATTEMPTS
             self._was_saved.clear()
-            sources = list(self._saved.sources.items())[-ACKNOWLEDGED_MAX:]
-            marks = {source[8:16]: (source[16:], seen.gapless) for source, seen in sources if seen.gapless}
-            due = [tag for tag, mark in marks.items() if told.get(tag) != mark]
-            answered = dict(zip(due, await all_of(self._tell(tag, *marks[tag]) for tag in due), strict=True))
-            told = {tag: mark for tag, mark in marks.items() if answered.get(tag, True)}
+            marks = self._marks()
+            told = {producer: mark for producer, mark in told.items() if marks.get(producer) == mark}
+            due = [producer for producer in marks if producer not in told]
+            for start in range(0, len(due), AT_ONCE_MAX):
+                some = due[start : start + AT_ONCE_MAX]
+                answered = await all_of(self._tell(producer, marks[producer]) for producer in some)
+                told |= {producer: marks[producer] for producer in compress(some, answered)}
+                await asyncio.sleep(max(0.0, len(some) / PER_S - PAUSE_S))
             attempts = attempts - 1 if len(told) < len(marks) else 0
             await asyncio.sleep(PAUSE_S)
 
-    async def _tell(self, producer: bytes, incarnation: bytes, seq: int) -> bool:
+    def _marks(self) -> dict[_Producer, _Mark]:
+        sources = list(self._saved.sources.items())
+        routes = {self._route.tag: self._route.address}
+        if self._route.placeholders:
+            routes = {parse_address(address).tag: address for address in self._saved.first_keys}
+        return {
+            _Producer(routes.get(source[:8], self._route.address), source[8:16]): _Mark(
+                source[16:], seen.gapless
+            )
+            for source, seen in sources[-ACKNOWLEDGED_MAX * max(1, len(routes)) :]
+            if seen.gapless
+        }
+
+    async def _tell(self, producer: _Producer, mark: _Mark) -> bool:
+        route = self._route
+        if producer.address != route.address:
+            route = route.at(parse_address(producer.address))
         try:
-            await self._log.acknowledge(self._route, producer, incarnation, seq, "stored")
+            await self._log.acknowledge(route, producer.tag, mark.incarnation, mark.seq, "stored")
         except MeshfoldError:
             return False
         return True

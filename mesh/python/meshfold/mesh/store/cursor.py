@@ -50,6 +50,8 @@ __all__ = ("SAVE_S", "Cursor", "note_key")
 
 #: Seconds between two saved positions.
 SAVE_S: Final = 0.1
+#: A position with many producers is large, and is saved less often.
+SAVED_BYTES_PER_S: Final = 256 * 1024
 #: Seconds that a reader which ends waits for its outputs to reach the disk.
 OUTPUTS_S: Final = 3.0
 #: Events that an operator has skipped, and that the reader has not come to yet.
@@ -379,7 +381,7 @@ class Cursor:
             await self._committer.wait_for_outputs()
             if not await self.save(notes):
                 self.changed.set()
-            await asyncio.sleep(SAVE_S)
+            await asyncio.sleep(max(SAVE_S, len(notes.get(self.key, b"")) / SAVED_BYTES_PER_S))
 
     def note(self) -> NoteReader:
         """Return what the voters and commands are told: the progress that is on the disk."""

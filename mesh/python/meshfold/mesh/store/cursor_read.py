@@ -133,11 +133,7 @@ class CursorRead(DurableRead):
         try:
             await self._take(opened, [Taint.DELIVERY_DUPLICATED] if repeats else [])
         except SchemaMismatch as error:
-            if self.options.name is None:
-                raise
-            if opened.letter is None:
-                await self._wait_while_newer(batch, error)
-            self._bury(batch, error.what, count)
+            await self._give_up_schema(opened, error, count)
             self._finish_rest(opened)
         except DecodeError as error:
             self._refusals.reject("batch", self.route.text)
@@ -146,6 +142,20 @@ class CursorRead(DurableRead):
             else:
                 self._bury(batch, error.what if opened.letter is None else opened.letter.reason, count)
             self._finish_rest(opened)
+
+    async def _give_up_schema(self, opened: OpenBatch, error: SchemaMismatch, count: int) -> None:
+        """One of the routes that placeholders match must not stop the others."""
+        batch = opened.batch
+        is_match = bool(self.route.placeholders)
+        if self.options.name is not None:
+            if opened.letter is None and not is_match:
+                await self._wait_while_newer(batch, error)
+            self._bury(batch, error.what, count)
+        elif is_match:
+            self._drop(batch, "schema", count)
+            self._scope.report("schema", f"events of {batch.route.text} are dropped: {error}")
+        else:
+            raise error
 
     def _bury(self, batch: Batch, reason: str, count: int = 1) -> None:
         """Make a dead letter of events that were not delivered."""

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from meshfold.core import Route
+from meshfold.core import Address, Route
 from meshfold.core.model.ids import event_id
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.live.batch import Batch
@@ -65,7 +65,9 @@ class ReaderLetters:
         """Read the letters from the disk. Raises as `LocalStore`."""
         for data in await store.notes(self._prefix):
             fields, reason, at_ms = msgspec.msgpack.decode(data, type=tuple[dict[str, Any], str, int])
-            self._keep(ReaderLetter(Batch(route=self._route, **fields), reason, at_ms))
+            match = fields.pop("match", None)
+            route = self._route if match is None else self._route.at(Address.parse(match))
+            self._keep(ReaderLetter(Batch(route=route, **fields), reason, at_ms))
 
     @property
     def is_full(self) -> bool:
@@ -89,6 +91,8 @@ class ReaderLetters:
         self._keep(letter)
         fields = msgspec.structs.asdict(letter.batch)
         del fields["route"]
+        if self._route.placeholders:
+            fields["match"] = batch.route.address
         self._unsaved[self._key(letter)] = msgspec.msgpack.encode((fields, letter.reason, letter.at_ms))
 
     def remove(self, letter: ReaderLetter) -> None:

@@ -115,7 +115,7 @@ class _Consumer:
             self.broken = number != self.delivered + 1
             if not self.broken:
                 self.delivered = number
-                self.size_bytes += len(message.data)
+                self.size_bytes += len(message.data) + len(message.subject)
                 self.queue.append(
                     StreamMessage(
                         seq,
@@ -271,7 +271,7 @@ class EntryReader:
             return None
         item = consumer.queue.popleft()
         if isinstance(item, StreamMessage):
-            consumer.size_bytes -= len(item.data)
+            consumer.size_bytes -= len(item.data) + len(item.subject)
             self._after = item.anchor
             self.caught_up = not item.left
             self._last = item

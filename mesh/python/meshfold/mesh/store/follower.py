@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final, Protocol, Self, final
 
 from meshfold.core import Route
+from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.protocol.store import Following
@@ -75,7 +76,9 @@ class MeshBatches:
         self.numbering = Numbering(position, refusals.reject, lasting=lasting)
         self.missing = MissingEvents(position, routes)
         self._lasting = lasting
-        self._routes = routes
+        self._routes = RouteFinder(routes)
+        #: those without placeholders
+        self._singles = [route for route in routes if not route.placeholders]
         self._frames = StoredFrames(
             entries, routes, self.numbering, refusals.reject, self.missing.count if lasting else None
         )
@@ -108,7 +111,7 @@ class MeshBatches:
     async def _check_end(self) -> None:
         """Count what has expired behind the last entry, while the reader was slow."""
         if self.numbering.entry_seq != self._asked_seq and self._now() - self._asked_at >= CAUGHT_UP_S:
-            for route in self._routes:
+            for route in self._singles:
                 await self._ask(route, CAUGHT_UP_ASK_S)
                 if self.entries.is_idle:
                     self.missing.reach(route)
@@ -119,7 +122,7 @@ class MeshBatches:
         if self._lasting and following is not self._following and self.entries.is_open:
             self._following = following
             self.missing.begin(following)
-            for route in self._routes if self.caught_up else ():
+            for route in self.missing.routes_in(following) if self.caught_up else ():
                 self.missing.reach(route)
 
     async def _ask(self, route: Route[Any], timeout_s: float, gap_after: int | None = None) -> None:
@@ -136,9 +139,8 @@ class MeshBatches:
 
     async def _take(self, frame: StoredFrame) -> Batch | None:
         route = frame.route
-        opened = await self._opener.open(
-            frame, self._actions[route.address], self.numbering, may_skip=self._may_skip(route)
-        )
+        action = self._actions[self._routes.given(route).address]
+        opened = await self._opener.open(frame, action, self.numbering, may_skip=self._may_skip(route))
         if opened is None:
             return None
         await self._ask_if_missing(route, opened)

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
+from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.store.entry import events_in, unpack
 from meshfold.mesh.store.entry_reader import EntryReader, Lag, StreamMessage
 from meshfold.mesh.store.numbering import Numbering
@@ -46,7 +47,7 @@ class StoredFrames:
         on_read: Callable[[Route[Any], StreamMessage, int], object] | None = None,
     ) -> None:
         self.entries = entries
-        self._routes = {route.address: route for route in routes}
+        self._routes = RouteFinder(routes)
         self._numbering = numbering
         self._reject = reject
         self._frames: deque[StoredFrame] = deque()

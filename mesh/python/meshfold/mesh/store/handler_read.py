@@ -95,9 +95,9 @@ class HandlerRead(CursorRead):
         verdicts = self.cursor.verdicts(opened)
         pending = {event.seq for event in events if not self.cursor.was_finished(opened, event.seq)}
         if self.handled_live:
-            had = self.handled_live.intersection((batch.producer, batch.incarnation, seq) for seq in pending)
+            had = self.handled_live.intersection((batch.source, seq) for seq in pending)
             self.handled_live -= had
-            pending -= {seq for _, _, seq in had}
+            pending -= {seq for _, seq in had}
         account = self._accounts.of(batch)
         account.offered += len(pending)
         account.pending += len(pending)

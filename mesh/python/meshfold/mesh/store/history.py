@@ -164,7 +164,7 @@ class HistoryRead(CursorRead):
         began_s = self._loop.time()
         try:
             if self.options.name is not None:
-                watch_failed(self._graph, self.route.addr.tag, part.producer, part.incarnation)
+                watch_failed(self._graph, part.route.addr.tag, part.producer, part.incarnation)
             if self.cursor.guard.is_careful:
                 async with self.cursor.guard.alone(id_of(part, part.first_seq)):
                     await self._deliver(converted, taints=taints)
@@ -194,7 +194,7 @@ class HistoryRead(CursorRead):
         if self._pushed is None:
             return
         opened, part, frames = self._pushed
-        source = (self.route.addr.tag, part.producer, part.incarnation)
+        source = (part.route.addr.tag, part.producer, part.incarnation)
         failed = take_failed(self._graph, *source)
         if watch:
             watch_failed(self._graph, *source)

@@ -60,7 +60,7 @@ class DurableRead(Bridge):
             graph, route, streams=streams, actors=streams and options.name is not None
         )
         self._intake = Intake(route, refusals.reject)
-        self._accounts = Accounts(route.text, clock.mono_ns(), partial(forget_producer, graph, route))
+        self._accounts = Accounts(route, clock.mono_ns(), partial(forget_producer, graph, route))
         self._delivered = self._frames = 0
         self._dropped: Counter[str] = Counter()
         self.rate = self._accounts.rate
@@ -68,10 +68,14 @@ class DurableRead(Bridge):
 
     def _renew_inlet(self) -> None:
         """Events that wait for credit in an earlier inlet are never delivered."""
-        self._inlet = self._graph.links.inlet(self.route, name="bridge")
+        self._deliver_to(self.route)
+        self._accounts.withdraw_pending()
+
+    def _deliver_to(self, route: Route[Any]) -> None:
+        self._inlet = self._graph.links.inlet(route, name="bridge")
         # Only the node's loop delivers, so that a cut knows how far a batch has come.
         self._inlet.on_room = self._on_credit
-        self._accounts.withdraw_pending()
+        self._downstream.route = route
 
     def start(self) -> None:
         """Begin to read."""
@@ -134,9 +138,13 @@ class DurableRead(Bridge):
             return
         account = self._accounts.of(batch)
         before_seq = batch.first_seq + skip - 1
-        if account.last_seq != before_seq:
+        is_match = bool(self.route.addr.placeholders)
+        if is_match:
+            # The graph passes the events on to the route with placeholders.
+            self._deliver_to(batch.route)
+        if is_match or account.last_seq != before_seq:
             # The position decides what is new, not the inlet.
-            forget_producer(graph, self.route, *ids)
+            forget_producer(graph, self._downstream.route, *ids)
             self._inlet.expect(*ids, before_seq)
         async with self._downstream.delivering(keep=keep):
             try:
@@ -157,6 +165,8 @@ class DurableRead(Bridge):
             self._credit.clear()
             async with self._downstream.delivering(keep=keep):
                 self._inlet.go_on()
+        if is_match:
+            forget_producer(graph, batch.route, *ids)
         account.delivered = account.delivered + count
         account.pending = 0
         self.rate.note(self._clock.mono_ns(), count, None)
@@ -189,7 +199,7 @@ class DurableRead(Bridge):
 
     def _unseen(self) -> int:
         """The expired events of this run whose producer is not known."""
-        return 0 if self._follower is None else self._follower.missing.unseen[self.route.address]
+        return 0 if self._follower is None else self._follower.missing.unseen(self.route)
 
     @property
     def counters(self) -> dict[str, Any]:

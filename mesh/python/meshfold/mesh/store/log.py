@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final, Literal
 
 from msgspec import structs
@@ -25,11 +26,11 @@ from meshfold.mesh.live.sealing_rule import SealingRule
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.route_claims import parse_address
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import JOURNALS
-from meshfold.mesh.protocol.paging import ROUTES_MAX
 from meshfold.mesh.protocol.readers import READER_NOTE, NoteReader, ReaderOrder
 from meshfold.mesh.protocol.store import (
     DURABLE_ACKNOWLEDGE,
@@ -50,12 +51,12 @@ from meshfold.mesh.protocol.store import (
     Following,
     FollowRoutes,
     ListedRoute,
-    ListRoutes,
     Retention,
     RouteState,
     TaskProgress,
     Trim,
     WantedRetention,
+    list_routes,
 )
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
@@ -345,19 +346,31 @@ class DurableLog:
         start = position or Position()
 
         async def create(inbox: str, after: Anchor) -> Following:
+            matches = await self._states_of_matches(routes)
             query = FollowRoutes([route.address for route in routes], inbox, after, start.since_ns)
             following = await self._voters.ask(DURABLE_FOLLOW, query)
             start.since_ns = following.since_ns
             for writer in following.writers:
                 self.proofs.learn(writer)
-            return following
+            return structs.replace(following, routes=matches | following.routes)
 
         return EntryReader(
             self._me, self._connection, self._records.problems, self.jetstream, create, start.anchor
         )
 
+    async def _states_of_matches(self, routes: Sequence[Route[Any]]) -> dict[str, RouteState]:
+        """Return the stored routes that placeholders match, by address. Their keys are fetched meanwhile."""
+        states: dict[str, RouteState] = {}
+        ask = partial(self._voters.ask, DURABLE_ROUTES)
+        for route in (route for route in routes if route.placeholders):
+            for listed in await list_routes(ask, route.addr.pattern, states=True):
+                if listed.state is not None:
+                    states[listed.address] = listed.state
+                    self._trust.wildcard_routes.want("m", parse_address(listed.address))
+        return states
+
     def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
-        """Return a reader of the batches of up to 64 routes. It changes `position` as it reads.
+        """Return a reader of the batches of up to 64 routes, which may have placeholders. It changes `position` as it reads.
 
         :param position: None reads from the first entry, for a caller that saves no position and counts no missing events
         """
@@ -406,13 +419,7 @@ class DurableLog:
 
     async def routes(self) -> list[ListedRoute]:
         """Return the durable routes that this node may read. Raises as `VoterClient.ask`."""
-        listed: list[ListedRoute] = []
-        while len(listed) < ROUTES_MAX:
-            page = await self._voters.ask(DURABLE_ROUTES, ListRoutes(listed[-1].address if listed else ""))
-            listed += page.routes
-            if not page.more or not page.routes:
-                break
-        return listed
+        return await list_routes(partial(self._voters.ask, DURABLE_ROUTES))
 
     async def generation(self, route: Route[Any]) -> str:
         """Return a text that changes when the voters find that the broker has lost data. Raises as `VoterClient.ask`."""

@@ -17,7 +17,9 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from meshfold.core import Route
+from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.live.batch import Batch
+from meshfold.mesh.member.route_claims import parse_address
 from meshfold.mesh.protocol.store import Following, RouteState
 from meshfold.mesh.store.entry_reader import StreamMessage
 from meshfold.mesh.store.position import Passed, Position
@@ -26,6 +28,8 @@ __all__ = ("MissingEvents",)
 
 #: The place of a reader that has caught up.
 _END: Final = math.inf
+#: The count of a route that was not stored yet when the reader began.
+_NOTHING_PASSED: Final = Passed("", 0, 0)
 
 
 class MissingEvents:
@@ -33,22 +37,40 @@ class MissingEvents:
 
     def __init__(self, position: Position, routes: Sequence[Route[Any]]) -> None:
         self._position = position
-        self._routes = routes
+        self._singles = {route.address: route for route in routes if not route.placeholders}
+        self._routes = RouteFinder(routes)
+        #: the addresses that were known when the consumer was created
+        self._listed = set(self._singles)
         self._states: dict[str, RouteState] = {}
         #: the routes whose retention has removed entries ahead of the reader, while it still had earlier ones
         self._overtaken: set[str] = set()
         #: by address, the events that have expired in this run of the reader, and whose producer is not known
-        self.unseen: Counter[str] = Counter()
+        self._unseen: Counter[str] = Counter()
+
+    def unseen(self, route: Route[Any]) -> int:
+        """Return how many events of a route, or of its matches, have expired in this run, and have no known producer."""
+        if not route.placeholders:
+            return self._unseen[route.address]
+        return sum(count for text, count in self._unseen.items() if route.addr.covers(parse_address(text)))
+
+    def routes_in(self, following: Following) -> list[Route[Any]]:
+        """Return the routes of the reader. In the place of one with placeholders are its matches that an answer has."""
+        matches = (self._routes.get(address) for address in following.routes if address not in self._singles)
+        return [*self._singles.values(), *(route for route in matches if route and not route.placeholders)]
 
     def begin(self, following: Following) -> None:
         """Note the answer that has created a consumer."""
         position = self._position
         is_new = not position.anchor.seq and not position.sources
-        for route in self._routes:
+        self._listed = {*self._singles, *following.routes}
+        self._forget_purged()
+        for route in self.routes_in(following):
             state = following.routes.get(route.address)
+            if not is_new and route.address not in self._singles:
+                position.passed.setdefault(route.address, _NOTHING_PASSED)
             if is_new and route.address not in position.passed:
                 if state is None:
-                    position.passed[route.address] = Passed("", 0, 0)
+                    position.passed[route.address] = _NOTHING_PASSED
                 elif not position.since_ns:
                     position.passed[route.address] = Passed(
                         state.generation, state.expired_seq, state.expired_events
@@ -57,6 +79,14 @@ class MissingEvents:
                     self._pass_all(route.address, state)
             if state is not None:
                 self.learn(route, state)
+
+    def _forget_purged(self) -> None:
+        """Or the position would grow with every route that has ever matched."""
+        position = self._position
+        for address in [address for address in position.passed if address not in self._listed]:
+            if self._routes.get(address) is not None:
+                del position.passed[address]
+                position.first_keys.pop(address, None)
 
     def learn(self, route: Route[Any], state: RouteState) -> None:
         """Note what the voters know of a route now."""
@@ -104,7 +134,8 @@ class MissingEvents:
     def _add_unseen(self, address: str, events: int) -> None:
         position = self._position
         position.missed += events
-        self.unseen[address] += events
+        if events:
+            self._unseen[address] += events
         if (passed := position.passed.get(address)) is not None:
             position.passed[address] = replace(passed, unclaimed=passed.unclaimed + events)
 
@@ -113,6 +144,9 @@ class MissingEvents:
         self.reach(route, entry.seq)
         address = route.address
         position = self._position
+        if address not in self._listed and address in position.first_keys:
+            # A match that has appeared since the consumer was created. A frame of it was valid.
+            position.passed.setdefault(address, _NOTHING_PASSED)
         passed = position.passed.get(address)
         if passed is not None and entry.seq > passed.seq:
             passed = position.passed[address] = replace(passed, seq=entry.seq, events=passed.events + events)
@@ -142,7 +176,7 @@ class MissingEvents:
             return batch
         claimed = min(missed, unclaimed)
         position.missed += missed - claimed
-        self.unseen[address] = max(0, self.unseen[address] - claimed)
+        self._unseen[address] = max(0, self._unseen[address] - claimed)
         if passed is not None:
             events = passed.events + (missed - claimed if is_overtaken else 0)
             position.passed[address] = replace(passed, events=events, unclaimed=unclaimed - claimed)

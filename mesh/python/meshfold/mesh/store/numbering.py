@@ -46,6 +46,8 @@ class Numbering:
         self.unreadable = 0
         #: called with the header of each frame whose key has never existed
         self.on_forged_key: Callable[[Header], object] | None = None
+        #: called for each frame of events whose key this node does not get
+        self.on_unreadable: Callable[[Route[Any], Header], object] | None = None
 
     def finish(self, entry: StreamMessage) -> None:
         """Move the position behind an entry, unless a reader that resumes there would miss chunks."""
@@ -77,6 +79,8 @@ class Numbering:
             self.position.touch(source).add(header.first_seq, header.first_seq + header.n_events - 1)
             self.unreadable += header.n_events
             self.position.missed += header.n_events
+            if self.on_unreadable is not None:
+                self.on_unreadable(route, header)
             if is_forged and self.on_forged_key is not None:
                 self.on_forged_key(header)
 

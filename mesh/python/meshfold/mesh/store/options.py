@@ -119,6 +119,18 @@ class ReadOptions:
             fix = 'use "first", "last", an event number from 1, or a datetime with a time zone'
             raise WiringError(f"since={since!r} is not a place in a route", fix=fix, item="since")
 
+    def check_fit(self, route: Route[Any]) -> None:
+        """Return if a route can be read with these options.
+
+        :raises WiringError: if it has placeholders, and they ask for latest values or for another site
+        """
+        if route.placeholders and (self.contract == "latest" or self.site is not None):
+            raise WiringError(
+                f"{route.text} has placeholders, which work neither with `latest` nor with site=",
+                fix="read single routes, or read all events and use `graph.latest_by_key`",
+                item=route.text,
+            )
+
     def key_of(self, address: str) -> str:
         """Return an address with the name of its site, if that is another one."""
         return address if self.site is None else f"{address}@{self.site.partition('@')[0]}"

@@ -11,6 +11,7 @@ import msgspec
 
 from meshfold.core import Route
 from meshfold.core.errors import DecodeError
+from meshfold.mesh.member.route_claims import parse_address
 from meshfold.mesh.protocol.store import Anchor, RouteState
 
 __all__ = ("SOURCES_MAX", "TIMES", "Passed", "Position", "Seen", "Unfinished")
@@ -106,6 +107,15 @@ class Passed(msgspec.Struct, array_like=True, frozen=True):
     unclaimed: int = 0
 
 
+def _sum_of(counts: Sequence[Passed]) -> Passed | None:
+    """Return the count of several routes together. None if they were counted in different generations."""
+    generations = {count.generation for count in counts} - {""}
+    if len(generations) > 1:
+        return None
+    newest_seq = max((count.seq for count in counts), default=0)
+    return Passed(min(generations, default=""), newest_seq, sum(count.events for count in counts))
+
+
 class Unfinished(NamedTuple):
     """Consecutive events that were read, and must come again."""
 
@@ -184,8 +194,13 @@ class Position(msgspec.Struct, array_like=True):
 
     def finished(self, route: Route[Any]) -> Passed | None:
         """Return the count of a route without the events that have to be read again. None if it is not known."""
+        addresses = [route.addr]
         passed = self.passed.get(route.address)
-        again = sum(count for tag, _, count in self.again if tag == route.addr.tag)
+        if route.placeholders:
+            addresses = list(filter(route.addr.covers, map(parse_address, self.passed)))
+            passed = _sum_of([self.passed[address.text] for address in addresses])
+        tags = {address.tag for address in addresses}
+        again = sum(count for tag, _, count in self.again if tag in tags)
         return passed and msgspec.structs.replace(passed, events=max(0, passed.events - again))
 
     def behind(self, route: Route[Any], state: RouteState) -> int | None:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from meshfold.consensus import Fence
 from meshfold.core import Address, Event, Graph, Route
@@ -45,6 +45,11 @@ from meshfold.mesh.store.source import Source
 from meshfold.mesh.store.tail import TailRead
 from meshfold.mesh.store.writer import RouteWriter
 from meshfold.security import Identity, Keyring
+
+if TYPE_CHECKING:
+    from meshfold.core.history.gap import Gap
+    from meshfold.mesh.store.past import TakeEvents
+    from meshfold.mesh.store.past_gaps import TimeSpan
 
 __all__ = ("DurableRoutes",)
 
@@ -157,9 +162,10 @@ class DurableRoutes:
         :param source: for a route of another site; it has checked the grants
         """
         me = self._me
+        options.check_fit(route)
         key = options.key_of(route.address)
         known = self._reads.get(key)
-        live = self._bridges.incoming.get(key)
+        live = self._bridges.incoming.get(key) or self._bridges.matching.get(key)
         if known is not None and known.state != "closed":
             if known.options != options:
                 raise _in_use(route, "read")
@@ -167,6 +173,7 @@ class DurableRoutes:
         if live is not None and live.state != "closed":
             raise _in_use(route, "read")
         if source is None:
+            self._bridges.require_apart(route, from_store=True)
             self._trust.require(Action.META_READ, route)
         if options.name is not None:
             self._require_folder(route)
@@ -180,6 +187,8 @@ class DurableRoutes:
         )
         if options.name is not None:
             self.reserve_name(route, options, bridge)
+        if route.placeholders:
+            self._bridges.stored_patterns[key] = bridge
         bridge.start()
         return bridge
 
@@ -191,6 +200,7 @@ class DurableRoutes:
         :raises WiringError: if this process does not own the node's folder
         """
         self._require_folder(route)
+        options.check_fit(route)
         key = f"{options.key_of(route.address)} {options.name}"
         bridge = self._bridges.stored[key] = self._handlers[key] = HandlerRead(
             self._me,
@@ -206,6 +216,20 @@ class DurableRoutes:
         )
         bridge.start()
         return bridge
+
+    async def read_past(
+        self, route: Route[Any], span: TimeSpan, take: TakeEvents, timeout_s: float
+    ) -> list[Gap]:
+        """Give a function the stored events of a span of time, and return the gaps. See `Node.history`."""
+        from meshfold.mesh.store.past import PastRead
+
+        if not self._trust.allows(Action.OWN, route):
+            self._trust.require(Action.PAYLOAD_OPEN, route)
+        for share in list(self._shares.values()):
+            if share.state != "closed" and route.addr.covers(share.route.addr):
+                # So a node finds what it has just published.
+                await share.reached("durable", timeout_s)
+        return await PastRead(self.log, self._records.refusals.reject, route, span).run(take, timeout_s)
 
     async def has_position(self, route: Route[Any], options: ReadOptions) -> bool:
         """Return whether a reader has saved a position. Raises as `LocalStore`."""

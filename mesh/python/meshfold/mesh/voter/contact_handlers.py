@@ -16,6 +16,7 @@ from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.authorization import grants_about, require_action
 from meshfold.mesh.member.directory import HEARTBEAT_S
 from meshfold.mesh.member.member_list import ListedMember
+from meshfold.mesh.member.pattern_uses import is_pattern, uses_among
 from meshfold.mesh.member.route_claims import USES, RouteUse, parse_address
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
@@ -32,6 +33,7 @@ from meshfold.mesh.protocol.discovery import (
     ListPosition,
     MemberChanges,
 )
+from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold.mesh.protocol.records import encode
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.responder import Responder
@@ -80,18 +82,26 @@ class ContactHandlers:
         """Every living node, this one first."""
         return [self._me.identity, *self._trust.directory.present()]
 
-    def _concerned(self, owns: set[str], uses: set[str]) -> dict[bytes, list[RouteUse]]:
+    def _concerned(self, owns: list[str], uses: list[RouteUse]) -> dict[bytes, list[RouteUse]]:
         """The living users of some routes and the owners of others, with these routes. The form of an owner is empty."""
         directory = self._trust.directory
-        ours = [use for use in self._bridges.uses() if use.address in owns]
-        ours += [RouteUse("", address) for address in sorted(uses) if address in self._bridges.outgoing]
-        concerned = {self._me.identity.tag: ours} if ours else {}
-        for address in sorted(uses):
+        ours = list(uses_among(self._bridges.uses(), dict.fromkeys(owns)))
+        ours += [RouteUse("", use.address) for use in uses_among(uses, self._bridges.outgoing)]
+        concerned = {self._me.identity.tag: ours[: 2 * PAGE_ROUTES_MAX]} if ours else {}
+        used = {use.address for use in uses}
+        if patterns := list(filter(is_pattern, uses)):
+            used.update(use.address for use in uses_among(patterns, directory.shared_addresses()))
+        for address in sorted(used):
             for tag in directory.owners(address):
-                concerned.setdefault(tag, []).append(RouteUse("", address))
-        for address, form in product(sorted(owns), USES):
+                if len(concerned.setdefault(tag, [])) < PAGE_ROUTES_MAX:
+                    concerned[tag].append(RouteUse("", address))
+        for address, form in product(sorted(set(owns)), USES):
             for tag in directory.users(form, address):
                 concerned.setdefault(tag, []).append(RouteUse(form, address))
+        for tag, routes in concerned.items():
+            # So the owner sends its counters at once, also if the user's heartbeats to it do not name them yet.
+            read = [use.address for use in routes if use.form]
+            routes += [use for use in directory.pattern_uses.of(tag) if any(uses_among([use], read))]
         return concerned
 
     async def contacts(self, sender: Identity, query: FindContacts) -> ContactPage:
@@ -103,7 +113,7 @@ class ContactHandlers:
         owns = trust.claims.owned(sender, query.owns)
         uses = trust.claims.used(sender, query.uses)
         complete = len(owns) == len(query.owns) and len(uses) == len(query.uses)
-        concerned = self._concerned(set(owns), {use.address for use in uses})
+        concerned = self._concerned(owns, uses)
         rows: list[Contact] = []
         size = 0
         last = b""

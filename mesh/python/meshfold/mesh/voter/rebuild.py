@@ -55,7 +55,7 @@ MAY_BE_LOST: Final = (
     "grants and members: nodes that run show theirs again; others may have to join again",
     "later revisions of the rules: compare with `meshfold plan`, and apply them again",
     "values that applications wrote to the control log",
-    "keys of later epochs, and with them recordings of that time",
+    "keys of later epochs, and with them the stored events of that time",
     "uses of join tokens, so all tokens are withdrawn",
 )
 

@@ -15,6 +15,7 @@ import msgspec
 from meshfold._native import pack_events, redact, unpack_events
 from meshfold.core import Event, Route, Schema
 from meshfold.core.model.ids import parse_event_id
+from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.protocol.queues import REASON_CHARS_MAX, DeadJob
 
 __all__ = ("DEAD_BYTES_MAX", "DeadLetters", "Letter", "dead_bytes_within")
@@ -59,7 +60,7 @@ class DeadLetters:
     """
 
     def __init__(self, routes: Iterable[Route[Any]], saved: Mapping[str, bytes], bytes_max: int) -> None:
-        self._routes = {route.address: route for route in routes}
+        self._routes = RouteFinder(routes)
         self._bytes_max = bytes_max
         self._letters = {name: saved[name] for name in sorted(saved) if name.startswith(_PREFIX)}
         self._schemas = {name: data for name, data in saved.items() if name.startswith(_SCHEMA)}

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from meshfold._native import pack_events, unpack_events
-from meshfold.core import Event, Route
+from meshfold.core import Address, Event, Route
 from meshfold.mesh.work.packed import converted_pieces
 
 __all__ = ("KeySamples",)
@@ -33,6 +33,8 @@ class _Samples(NamedTuple):
     description: bytes
     packed: bytes
     keys: list[int | None]
+    #: of the events, if the input has placeholders
+    address: str = ""
 
 
 class KeySamples:
@@ -60,7 +62,8 @@ class KeySamples:
         if data is None:
             return False
         samples = msgspec.msgpack.decode(data, type=_Samples)
-        for event, key in zip(unpack_events(route, samples.packed), samples.keys, strict=True):
+        source = route.at(Address.parse(samples.address)) if samples.address else route
+        for event, key in zip(unpack_events(source, samples.packed), samples.keys, strict=True):
             (piece,) = converted_pieces([event], samples.description)
             # Without a key, an event has left no state anywhere.
             if key is not None and not piece.unusable and self._key_number(piece.events[0]) != key:
@@ -88,9 +91,10 @@ class KeySamples:
         return self._parts
 
     def _encode(self, route: Route[Any]) -> bytes:
-        events = list(self._recent[route])
+        source = self._recent[route][-1].route
+        events = [event for event in self._recent[route] if event.route.addr == source.addr]
         while len(packed := pack_events(events)) > SAMPLES_BYTES and len(events) > 1:
             del events[: len(events) // 2]
-        return msgspec.msgpack.encode(
-            _Samples(route.schema.description, packed, list(map(self._key_number, events)))
-        )
+        address = source.address if route.placeholders else ""
+        keys = list(map(self._key_number, events))
+        return msgspec.msgpack.encode(_Samples(route.schema.description, packed, keys, address))

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import combinations
 from typing import Any, Final
 
 from meshfold._native import (
@@ -24,6 +25,7 @@ from meshfold.mesh.work.dead_letters import dead_bytes_within
 from meshfold.mesh.work.packed import convert_event, described, split_described
 from meshfold.mesh.work.program import SavedOperators
 from meshfold.mesh.work.task import Clearing, Task, TaskContext, TaskSpec
+from meshfold.security.capability import pattern_overlap
 
 __all__ = ("Build", "OperatorWiring", "OperatorsTask", "singleton_spec")
 
@@ -71,11 +73,29 @@ class OperatorWiring:
                     fix="install operators on the graph that the function gets",
                     item=name,
                 )
+            _check_placeholders(name, inputs, written)
             return cls(build, inputs, written, tuple(known_routes(graph)), afresh)
 
 
 def _is_public(route: Route[Any]) -> bool:
     return route.addr.layer not in ("internal", "ephemeral")
+
+
+def _check_placeholders(name: str, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
+    for output in outputs:
+        if output.placeholders:
+            raise WiringError(
+                f"{name} cannot write {output.text}, which has placeholders",
+                fix="write one route: each result has the name as its key",
+                item=output.text,
+            )
+    for first, second in combinations(inputs, 2):
+        if pattern_overlap(first.addr.pattern, second.addr.pattern):
+            raise WiringError(
+                f"{name} reads {first.text} and {second.text}, which have events in common",
+                fix="read one route with placeholders, and filter by the key",
+                item=second.text,
+            )
 
 
 def _refuse_queues(name: str, graph: Graph) -> None:
@@ -163,7 +183,7 @@ class OperatorsTask(Task):
         parts = self._operators.save()
         for route in known_routes(graph):
             if route in self._routes and (event := graph.latest(route)) is not None:
-                if event.payload_size <= LATEST_BYTES_MAX:
+                if event.payload_size <= LATEST_BYTES_MAX and not route.placeholders:
                     parts[_LATEST + route.address] = described(route, pack_event(event))
             elif route not in self._routes and published(graph, route):
                 raise WiringError(

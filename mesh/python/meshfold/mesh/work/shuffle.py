@@ -25,6 +25,7 @@ from meshfold.core import Event, Route, Schema
 from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
 from meshfold.core.logs import get_logger
+from meshfold.core.model.route_finder import RouteFinder
 from meshfold.core.operators.expressions import Expr
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.dead_letters import dead_bytes_within
@@ -146,6 +147,7 @@ class _Shuffle(Task):
     ) -> None:
         super().__init__(context)
         self._keys = keys
+        self._routes = RouteFinder(wiring.inputs)
         self._inboxes = [partition.inbox for partition in partitions]
         self._used = used
         self._uncommitted = 0
@@ -187,9 +189,10 @@ class _Shuffle(Task):
         return True
 
     def _key_number(self, event: Event[Any]) -> int | None:
-        if event.route not in self._keys:
+        route = self._routes.given(event.route)
+        if route not in self._keys:
             return KEY_NUMBERS
-        parts = self._partition(event.route, [event], KEY_NUMBERS)
+        parts = self._partition(route, [event], KEY_NUMBERS)
         return next((number for number, (count, _) in enumerate(parts) if count), None)
 
     def advance(self) -> None:
@@ -234,8 +237,9 @@ class _Shuffle(Task):
 
     def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
         self._context.counters["read"] += len(events)
-        self._samples.note(route, events)
-        for number, (count, packed) in enumerate(self._split(route, events)):
+        given = self._routes.given(route)
+        self._samples.note(given, events)
+        for number, (count, packed) in enumerate(self._split(given, events)):
             if count:
                 self._send(number, route.address, described(route, packed))
 
@@ -289,7 +293,7 @@ def _key_of(event: Event[Any], by: Callable[[Any], object]) -> str | None:
 class _Partition(OperatorsTask):
     def __init__(self, context: TaskContext, wiring: OperatorWiring) -> None:
         super().__init__(context, wiring)
-        self._inputs = {route.address: route for route in wiring.inputs}
+        self._inputs = RouteFinder(wiring.inputs)
         self._version = _version_of(wiring)
         #: what the shuffle had sent here with the batch in hand
         self._offset = self._counters["offset"]

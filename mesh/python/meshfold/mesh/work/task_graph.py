@@ -196,11 +196,16 @@ class TaskGraph:
         head.position = position
         head.counters = dict(self.counters)
         # The numbers of routes that only another version has are kept for it.
-        routes = (route for route in known_routes(self.graph) if route.addr.tokens[2:4] != _STAND_INS)
+        routes = (route for route in known_routes(self.graph) if self._is_numbered(route))
         head.numbers = head.numbers | {route.address: published(self.graph, route) for route in routes}
         parts = {**parts, **self.dead.parts, _HEAD: msgspec.msgpack.encode(head)}
         self.room_bytes = max(0, self.spec.state_bytes - sum(map(len, parts.values()))) // 4
         return parts, outputs
+
+    def _is_numbered(self, route: Route[Any]) -> bool:
+        """The matches of an input with placeholders come last in the graph, and no saved value refers to them."""
+        is_match = any(given.addr.key_of(route.addr) is not None for given in self.spec.inputs)
+        return route.addr.tokens[2:4] != _STAND_INS and not is_match
 
     def _drain(self, route: Route[Any], tap: Tap, token: Token) -> list[OutputBatch]:
         if tap.counters().dropped:

@@ -15,6 +15,7 @@ from msgspec import structs
 
 from meshfold.core import Event, Route
 from meshfold.core.errors import DecodeError, SchemaMismatch
+from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.live.intake import Intake
@@ -80,8 +81,9 @@ class TaskInputs:
         self._graph = graph
         self._clock = clock
         self._reject = reject
+        self._routes = RouteFinder(spec.inputs)
         self._intakes = {route: Intake(route, reject) for route in spec.inputs}
-        self._accounts = {route: Accounts(route.text, clock.mono_ns()) for route in spec.inputs}
+        self._accounts = {route: Accounts(route, clock.mono_ns()) for route in spec.inputs}
         self._in_hand: _InHand | None = None
         #: the dead letter that the last piece is from
         self._redriven: _Redriven | None = None
@@ -175,6 +177,10 @@ class TaskInputs:
     async def _pieces(self, batch: Batch) -> list[Piece]:
         route = batch.route
         if batch.schema_id == SNAPSHOT_SCHEMA:
+            if self._routes.given(route).placeholders:
+                # One of the routes that match must not stop the others.
+                self._graph.counters["refused"] += batch.count
+                return []
             raise incomplete_input(route)
         try:
             pieces = await self._converted(batch)
@@ -194,21 +200,21 @@ class TaskInputs:
     async def _converted(self, batch: Batch) -> list[Piece]:
         """Return the new events of a batch in the schema of their route, and those that cannot be converted as they are."""
         route = batch.route
-        intake = self._intakes[route]
+        intake = self._intakes[self._routes.given(route)]
         events: list[Event[Any]] = intake.events(structs.replace(batch, schema_id=route.schema.id))
         if batch.schema_id == route.schema.id:
             return [Piece(events)]
         try:
             convert = intake.converters.find(batch.schema_id, batch.description)
         except SchemaMismatch as error:
-            if await self._log.awaits_newer_program(batch):
+            if not intake.route.placeholders and await self._log.awaits_newer_program(batch):
                 raise waiting_for_program(route.text, error.what) from None
             return [Piece(events, error.what, batch.description)]
         return converted_pieces(events, batch.description, convert)
 
     def _account(self, batch: Batch, unusable: int | None) -> None:
         """Count a batch, and what is missing before it. `unusable` is None if it is no batch at all."""
-        accounts = self._accounts[batch.route]
+        accounts = self._accounts[self._routes.given(batch.route)]
         account = accounts.of(batch)
         new = batch.count - batch.seen
         account.drop(batch.loss_reason, batch.missed)
@@ -238,5 +244,5 @@ class TaskInputs:
         return [
             row
             for route, accounts in self._accounts.items()
-            for row in accounts.rows(reader, now_ns, lag, self._spec.name.text, unseen[route.address])
+            for row in accounts.rows(reader, now_ns, lag, self._spec.name.text, unseen(route))
         ]

@@ -8,6 +8,7 @@ from typing import Final
 from meshfold.core import Schema
 from meshfold.core.errors import MeshfoldError, NotLeader, WiringError
 from meshfold.core.model.registry import Action
+from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.work_names import TaskName, require_work
 from meshfold.mesh.protocol.queues import TASK as QUEUE
@@ -134,7 +135,8 @@ class TaskServer:
 
 def _can_be_taken(term: Term, letter: Letter) -> bool:
     event = letter.event
-    if event.payload is None or event.route not in (*term.spec.inputs, *term.spec.routes):
+    known = RouteFinder((*term.spec.inputs, *term.spec.routes)).get(event.route.address)
+    if event.payload is None or event.route != known:
         return False
     return (
         event.route != term.spec.name.inbox and not converted_pieces([event], letter.description)[0].unusable

@@ -15,6 +15,7 @@ from meshfold.ops.cli import (
     backup,
     control,
     doctor,
+    effects,
     expiry,
     grants,
     keys,
@@ -103,6 +104,7 @@ app.command()(trace.trace)
 app.command()(query.query)
 app.command()(up.up)
 app.command()(why.why)
+app.command()(effects.effects)
 app.command()(doctor.doctor)
 app.command()(expiry.expiry)
 

@@ -42,6 +42,7 @@ from meshfold.mesh.protocol.store import (
 )
 from meshfold.ops.cli.ask_all import exit_code, unanswered
 from meshfold.ops.cli.confirmation import Yes, confirm
+from meshfold.ops.cli.export import export
 from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.lookup.answers import require_answer
 from meshfold.ops.lookup.routes import (
@@ -53,6 +54,7 @@ from meshfold.ops.lookup.routes import (
     read_arguments,
     stored_if_known,
     stored_state,
+    whole_catalog,
 )
 
 if TYPE_CHECKING:
@@ -70,7 +72,8 @@ NOTES = {
 }
 LINE_CHARS_MAX = 1024 * 1024
 RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six tokens")]
-app = typer.Typer(no_args_is_help=True, help="Routes: list, show, read, write.")
+app = typer.Typer(no_args_is_help=True, help="Routes: list, show, read, write, export.")
+app.command()(export)
 
 
 class _StoredSize(Record, frozen=True):
@@ -173,17 +176,20 @@ def _catalog_line(route: MeshRoute) -> str:
     owners = ", ".join(route.owners) or "(no owner answers)"
     if route.direction == "local":
         owners = f"{', '.join(route.local)} (not shared)"
-    return f"{route.route:<32} {route.schema.get('name')!s:<16} {owners}"
+    if Address.parse(route.address).placeholders:
+        owners = "(has placeholders)"
+    stored = "" if route.stored_events is None else f"  ({route.stored_events} events stored)"
+    return f"{route.route:<32} {route.schema.get('name')!s:<16} {owners}{stored}"
 
 
 @app.command("ls")
 @on_mesh
 def ls(call: Invocation) -> None:
-    """List routes; exit code 1 if a node did not answer.
+    """List routes, also the stored ones of owners that are off; exit code 1 if a node did not answer.
 
     Example: meshfold route ls
     """
-    catalog = call.run(catalog_of)
+    catalog = call.run(whole_catalog)
     call.emit(catalog, lambda _: [*map(_catalog_line, catalog.routes), *unanswered(catalog.silent)])
     raise typer.Exit(exit_code(catalog.silent))
 

@@ -5,24 +5,35 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from itertools import groupby
-from typing import Annotated, Final
+from typing import Annotated, Final, NoReturn
 
 import msgspec
 import typer
-from meshfold.mesh.protocol.lineage import Cause
+from meshfold.core.errors import ConfigError
+from meshfold.mesh.protocol.event_search import Effect, FoundLineage
+from meshfold.mesh.protocol.lineage import EVENTS_MAX, Cause
 from meshfold.ops.cli.ask_all import exit_code, unanswered
 from meshfold.ops.cli.options import Invocation, on_mesh
 
-__all__ = ("cause_lines", "silent_in", "why")
+__all__ = ("RETENTION_HINT", "cause_lines", "event_line", "silent_in", "why")
 
 #: Of more causes of the same kind in a row, only the first and the last are printed.
 SAME_MAX: Final = 5
+RETENTION_HINT: Final = "a producer forgets all causes at a restart or takeover. By default it keeps those of its last 8 events; for more, call graph.flow.retain(route, history=1000)"
 
 
 @on_mesh
 def why(
     call: Invocation,
-    event: Annotated[str, typer.Argument(help="an event's id")],
+    event: Annotated[str | None, typer.Argument(help="an event's id")] = None,
+    route: Annotated[
+        str | None, typer.Option("--route", help="instead: the newest events of a route")
+    ] = None,
+    trace: Annotated[str | None, typer.Option("--trace", help="instead: those with this trace id")] = None,
+    correlation: Annotated[
+        str | None, typer.Option("--correlation", help="instead: those with this correlation id")
+    ] = None,
+    limit: Annotated[int, typer.Option("--limit", min=1, max=EVENTS_MAX, help="how many of those")] = 20,
     jaeger: Annotated[
         str | None,
         typer.Option("--jaeger", envvar="MESHFOLD_JAEGER", help="URL of Jaeger, for a link to the trace"),
@@ -32,6 +43,19 @@ def why(
 
     Example: meshfold why $(meshfold route latest hub/host/pressure --json | python -c "import json,sys; print(json.load(sys.stdin)['id'])")
     """
+    if (event is None) == (route is None and trace is None and correlation is None):
+        raise ConfigError(
+            "which event is meant?",
+            fix="give either its id, or --route, --trace or --correlation",
+            item="event",
+        )
+    if event is None:
+        _show_search(
+            call,
+            call.run(
+                lambda node: node.find_lineage(route=route, trace=trace, correlation=correlation, limit=limit)
+            ),
+        )
     tree = call.run(lambda node: node.why(event))
     silent = sorted(silent_in(tree))
     url = f"{jaeger.rstrip('/')}/trace/{tree.trace}" if jaeger and tree.trace else None
@@ -43,15 +67,40 @@ def why(
     raise typer.Exit(exit_code(silent, holds=tree.known))
 
 
-def cause_lines(tree: Cause, indent: str = "") -> Iterator[str]:
-    """Yield a line for each event. Whatever is left out or unknown is named."""
+def _show_search(call: Invocation, lineage: FoundLineage) -> NoReturn:
+    """Print the tree of each event that is not in the tree of another one."""
+    causes = {event for tree in lineage.events for event in _ids_below(tree)}
+    trees = [tree for tree in lineage.events if tree.event not in causes]
+    lines = [line for tree in trees for line in cause_lines(tree)]
+    if lineage.more:
+        lines.insert(0, "(older events are left out; see --limit)")
+    if not lineage.events:
+        lines.append(f"no such event is retained, or it is not granted: {RETENTION_HINT}")
+    silent = sorted(set(lineage.silent).union(*map(silent_in, lineage.events)))
+    call.emit(lineage, lambda _: [*lines, *unanswered(silent)])
+    raise typer.Exit(exit_code(silent, holds=bool(lineage.events)))
+
+
+def _ids_below(tree: Cause) -> Iterator[str]:
+    for cause in tree.causes:
+        yield cause.event
+        yield from _ids_below(cause)
+
+
+def event_line(tree: Cause | Effect) -> str:
+    """Return the route, the producer, the time and the id of an event."""
     by = f" by {tree.operator}" if tree.operator else ""
     place = f"on {tree.node or 'a node'}"
     if re.fullmatch("[0-9a-f]{16}", tree.node):
         place = f"of producer {tree.node} (a task or an unknown node)"
     if tree.task is not None:
         place = f"in task {tree.task} (now {place})"
-    yield f"{indent}{tree.route or 'an event'} {place}{by}{_clock(tree.time)}  {tree.event}"
+    return f"{tree.route or 'an event'} {place}{by}{_clock(tree.time)}  {tree.event}"
+
+
+def cause_lines(tree: Cause, indent: str = "") -> Iterator[str]:
+    """Yield a line for each event. Whatever is left out or unknown is named."""
+    yield indent + event_line(tree)
     indent += "  "
     if not tree.known:
         yield f"{indent}(causes unknown: {_why_unknown(tree)})"
@@ -79,8 +128,7 @@ def _why_unknown(tree: Cause) -> str:
 
 def _retention_hint(tree: Cause) -> list[str]:
     """Return a line that says how to keep more causes, if some may have been forgotten."""
-    hint = "a producer forgets all causes at a restart or takeover. By default it keeps those of its last 8 events; for more, call graph.flow.retain(route, history=1000)"
-    return [hint] if _has_forgotten(tree) else []
+    return [RETENTION_HINT] if _has_forgotten(tree) else []
 
 
 def _has_forgotten(tree: Cause) -> bool:

@@ -17,6 +17,7 @@ __all__ = (
     "MeshPart",
     "SitePart",
     "StatusPart",
+    "StoredPart",
     "SurveyPart",
     "TotalsPart",
     "site_of",
@@ -80,6 +81,12 @@ class CatalogPart(Record, frozen=True):
     at: float
 
 
+class StoredPart(Record, frozen=True):
+    """The durable routes, each with its secrecy. The voters know them, also while their owners are off."""
+
+    routes: dict[str, str]
+
+
 class SitePart(Record, frozen=True, kw_only=True):
     """Another site, as the node at this end of its link reports it."""
 
@@ -93,7 +100,7 @@ class SitePart(Record, frozen=True, kw_only=True):
     at: float
 
 
-SurveyPart: TypeAlias = MeshPart | StatusPart | TotalsPart | FlowPart | CatalogPart | SitePart
+SurveyPart: TypeAlias = MeshPart | StatusPart | TotalsPart | FlowPart | CatalogPart | StoredPart | SitePart
 
 
 def site_of(link: LinkReport, before: SitePart | None, at: float, now: float) -> SitePart:

@@ -6,12 +6,14 @@ A new node is asked everything at once. After that the schedule chooses the quer
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import heapq
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
+from meshfold.core import Address
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.base.clock_offset import ahead_ms
@@ -29,12 +31,14 @@ from meshfold.ops.console.parts import (
     MeshPart,
     SitePart,
     StatusPart,
+    StoredPart,
     SurveyPart,
     TotalsPart,
     site_of,
 )
 from meshfold.ops.console.schedule import PERIODS_S, STEP_S, Part, Schedule, pause_after
 from meshfold.ops.lookup.problems import problems_of
+from meshfold.ops.lookup.routes import stored_routes
 from msgspec import structs
 
 __all__ = ("Survey",)
@@ -43,6 +47,8 @@ __all__ = ("Survey",)
 VOTERS_S: Final = 2.0
 #: How often the clock of this machine is compared with those of the voters.
 CLOCKS_S: Final = 30.0
+#: How often the voters are asked for the durable routes.
+STORED_S: Final = 10.0
 #: After such a pause, all answers are too old to be shown.
 PAUSE_S: Final = 10.0
 #: A page repeats what it shows, and the survey forgets it after this time.
@@ -53,7 +59,7 @@ SLOW_S: Final = 1.0
 
 
 class Survey:
-    """Keeps `parts` up to date: `mesh`, and `KIND/NODE` for each answer. A part is replaced, never changed."""
+    """Keeps `parts` up to date: `mesh`, `stored`, and `KIND/NODE` for each answer. A part is replaced, never changed."""
 
     def __init__(self, node: Node, scope: Scope) -> None:
         self._scope = scope
@@ -76,6 +82,7 @@ class Survey:
         self._errors: dict[Part, str] = {}
         self._silent: list[str] = []
         self._stepped = self._listed = self._compared = float("-inf")
+        self._stored_due = float("-inf")
 
     def step(self) -> None:
         """Send the queries that are due. More than one call in `STEP_S` has no effect."""
@@ -85,6 +92,7 @@ class Survey:
         if now - self._stepped > PAUSE_S:
             self._keep_members({})
             self.parts.clear()
+            self._stored_due = now
         self._stepped = now
         if now - self._listed >= VOTERS_S:
             self._listed = now
@@ -92,6 +100,8 @@ class Survey:
         if now - self._compared >= CLOCKS_S:
             self._compared = now
             self._start(("clocks", ""), self._compare_clocks)
+        if now >= self._stored_due:
+            self._start(("stored", ""), self._list_stored)
         self._shown = {subject: at for subject, at in self._shown.items() if now - at < WATCH_S}
         for part in self._schedule.due(now, dict(self._watched()), self._jobs):
             self._ask(*part)
@@ -135,6 +145,16 @@ class Survey:
 
     async def _compare_clocks(self) -> None:
         await self._node.inspector.compare_clocks()
+
+    async def _list_stored(self) -> None:
+        self._stored_due = time.monotonic() + STORED_S
+        # The page says in other words if the voters do not answer.
+        with contextlib.suppress(MeshfoldError):
+            listed = await stored_routes(self._node)
+            self._stored_due += pause_after(len(listed))
+            part = StoredPart({Address.parse(route.address).short: route.secrecy for route in listed})
+            if part != self.parts.get("stored"):
+                self.parts["stored"] = part
 
     async def _list_members(self) -> None:
         peers = await self._node.inspector.peers(follow=True)

@@ -9,12 +9,22 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, cast
 
 import msgspec
 from meshfold.core import Address, Route, Schema
-from meshfold.core.errors import MeshfoldError
+from meshfold.core.concurrency.tasks import Subtasks
+from meshfold.core.errors import ConfigError, MeshfoldError, TransportTimeout
 from meshfold.core.model.registry import Contract
 from meshfold.core.model.route import Secrecy
 from meshfold.mesh.protocol.call import Record
 from meshfold.mesh.protocol.route_rows import AskRows, RouteRow, Rows
-from meshfold.mesh.protocol.store import DURABLE_STATE, AskState, RouteState
+from meshfold.mesh.protocol.store import (
+    DURABLE_ROUTES,
+    DURABLE_STATE,
+    AskState,
+    ListedRoute,
+    ListRoutes,
+    RoutePage,
+    RouteState,
+    list_routes,
+)
 from meshfold.ops.lookup.answers import not_found, require_answer
 
 if TYPE_CHECKING:
@@ -30,7 +40,10 @@ __all__ = (
     "find_route",
     "read_arguments",
     "stored_if_known",
+    "stored_route",
+    "stored_routes",
     "stored_state",
+    "whole_catalog",
 )
 
 ASK_S: Final = 3.0
@@ -57,6 +70,8 @@ class MeshRoute(Record, frozen=True, kw_only=True, omit_defaults=True):
     readers: list[str] | None = None
     #: the nodes that have the route, but do not share it
     local: list[str] = []
+    #: in `whole_catalog`: how many events the store has, if the route is durable
+    stored_events: int | None = None
 
     def as_route(self) -> Route[Any]:
         """Return it with the schema that its owner names."""
@@ -91,6 +106,68 @@ async def catalog_of(node: Node, only: Address | None = None) -> RouteCatalog:
     return RouteCatalog([_merged(list(group), everyone.answers) for _, group in groups], everyone.silent)
 
 
+async def whole_catalog(node: Node) -> RouteCatalog:
+    """Return the routes that the nodes know, and those that only the store does. Raises as `catalog_of`."""
+    async with Subtasks() as subtasks:
+        listing = subtasks.start(stored_routes(node, states=True))
+        catalog = await catalog_of(node)
+        try:
+            stored = await listing
+        except MeshfoldError as error:
+            silent = catalog.silent or (f"the voters, who know the stored routes: {error}",)
+            return RouteCatalog(catalog.routes, silent)
+    routes = {route.address: route for route in catalog.routes}
+    for listed in stored:
+        if listed.state is not None:
+            route = routes.get(listed.address) or _only_stored(Address.parse(listed.address), listed.state)
+            routes[listed.address] = msgspec.structs.replace(route, stored_events=listed.state.events)
+    return RouteCatalog([routes[address] for address in sorted(routes)], catalog.silent)
+
+
+async def stored_routes(node: Node, *, states: bool = False) -> list[ListedRoute]:
+    """Return the durable routes that a node may read, without those of the mesh itself.
+
+    :raises TransportTimeout: if the voters do not answer soon
+    """
+
+    async def ask(query: ListRoutes) -> RoutePage:
+        try:
+            async with asyncio.timeout(2 * ASK_S):
+                return await node.query(DURABLE_ROUTES, query, timeout=ASK_S)
+        except TimeoutError:
+            raise TransportTimeout("no voter has answered", timeout_s=2 * ASK_S) from None
+
+    listed = await list_routes(ask, states=states)
+    return [route for route in listed if Address.parse(route.address).layer != "internal"]
+
+
+async def stored_route(node: Node, address: Address) -> Route[Any]:
+    """Return a durable route with the schema that was stored last.
+
+    :raises ConfigError: if it is not durable
+    :raises MeshfoldError: as `Node.query`
+    """
+    stored = await stored_state(node, address.text)
+    if stored is None:
+        raise ConfigError(
+            f"nothing is stored of {address.short}",
+            fix="`meshfold route ls` lists the stored routes",
+            item=address.short,
+        )
+    return _only_stored(address, stored).as_route()
+
+
+def _only_stored(address: Address, stored: RouteState) -> MeshRoute:
+    return MeshRoute(
+        route=address.short,
+        address=address.text,
+        schema=stored.schema,
+        secrecy=cast("Secrecy", stored.secrecy),
+        node=None,
+        owners={},
+    )
+
+
 def _merged(rows: list[tuple[str, RouteRow]], answers: Mapping[str, Rows]) -> MeshRoute:
     node, busiest = rows[-1]
     return MeshRoute(
@@ -116,15 +193,7 @@ async def describe_route(node: Node, text: str) -> tuple[MeshRoute, tuple[str, .
     stored = await stored_if_known(node, text)
     if stored is None:
         raise not_found(f"route {text}", catalog.silent, "`meshfold route ls` lists them")
-    route = MeshRoute(
-        route=address.short,
-        address=address.text,
-        schema=stored.schema,
-        secrecy=cast("Secrecy", stored.secrecy),
-        node=None,
-        owners={},
-    )
-    return route, catalog.silent
+    return _only_stored(address, stored), catalog.silent
 
 
 async def stored_state(node: Node, text: str) -> RouteState | None:

@@ -24,7 +24,7 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import Nothing
-from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX, ROUTES_MAX
+from meshfold.mesh.protocol.paging import ROUTES_MAX
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.protocol.store import (
     DURABLE_CHECK,
@@ -52,7 +52,6 @@ from meshfold.mesh.protocol.store import (
     Following,
     FollowRoutes,
     Generation,
-    ListedRoute,
     ListRoutes,
     Proof,
     Prove,
@@ -60,7 +59,6 @@ from meshfold.mesh.protocol.store import (
     Purged,
     Retention,
     RoutePage,
-    RouteState,
     StateAnswer,
     StoreSummary,
     Trim,
@@ -77,6 +75,7 @@ from meshfold.mesh.voter.store.gauge import Gauge
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.limit_handlers import LimitHandlers
+from meshfold.mesh.voter.store.listing import StoredRoutes
 from meshfold.mesh.voter.store.quotas import fair_share
 from meshfold.mesh.voter.store.readers import ReaderRecords
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
@@ -86,7 +85,7 @@ from meshfold.mesh.voter.store.stream import StoreStream
 from meshfold.mesh.voter.store.task_lags import TaskLags
 from meshfold.mesh.voter.store.usage import RouteUsage
 from meshfold.security import Identity
-from meshfold.security.capability import matches, pattern_covers
+from meshfold.security.capability import matches
 from meshfold.security.leadership import check_leadership
 from meshfold.security.stored import Attestation
 
@@ -121,6 +120,7 @@ class StoreHandlers:
         self._connection = connection
         self._records = records
         self._catalog = StoreCatalog(log, rules)
+        self._stored = StoredRoutes(self._catalog, self._usage)
         self._stream = StoreStream(me, connection)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
         self._keeper = StreamKeeper(
@@ -143,8 +143,8 @@ class StoreHandlers:
         handlers.serve(DURABLE_TRIM, self.trim)
         handlers.serve(DURABLE_PURGE, self.purge)
         handlers.serve(DURABLE_STORE, self.store)
-        ReaderRecords(trust.book, records.audit, handlers, log, self._require, self._state)
-        self.task_lags = TaskLags(handlers, self._catalog, self._require, self._state)
+        ReaderRecords(trust.book, records.audit, handlers, log, self._require, self._stored.state)
+        self.task_lags = TaskLags(handlers, self._catalog, self._require, self._stored.state)
 
     def start(self, scope: Scope) -> None:
         """Keep the stream from now on, whenever this voter leads."""
@@ -181,6 +181,8 @@ class StoreHandlers:
         """Answer `durable_declare`. See `DurableLog.declare`."""
         address = self._require(sender, Action.OWN, query.route)
         text = address.text
+        if address.placeholders:
+            raise WiringError(f"{address.short} has placeholders, so nobody can store it", item=address.short)
         async with self._keeper.checked(text) as ledger:
             known = ledger.routes.get(text)
             self._check_limits(sender, ledger, text)
@@ -258,25 +260,27 @@ class StoreHandlers:
             async with self._keeper.checked(None) as ledger:
                 name = ledger.head.stream
         await self._consumers.admit(name, sender, query.inbox)
+        states = {
+            address.text: state
+            for address in sorted(addresses, key=str)
+            if (state := self._stored.state(address.text)) is not None
+        }
         since_ns = query.since_ns
         if since_ns is None:
             # The newest entry that was counted. The subject's last message could be a foreign one.
-            since_ns = min(self._usage(address.text).newest.time_ns for address in addresses)
+            since_ns = min(
+                states[address.text].newest.time_ns if address.text in states else 0 for address in addresses
+            )
         for action in (Action.META_READ, Action.PAYLOAD_OPEN):
             since_ns = max(
                 since_ns,
                 *(self._trust.book.opens_since(sender.tag, action, address) * 10**6 for address in addresses),
             )
         seq, from_ns = await self._stream.start_after(name, query.after, since_ns)
-        subjects = sorted(self._stream.entries_subject(address.text) for address in addresses)
+        subjects = sorted(self._stream.entries_subject(address.pattern) for address in addresses)
         backlog = await self._stream.consume(
             name, sender.tag, query.inbox, subjects, seq=seq, since_ns=from_ns
         )
-        states = {
-            address.text: state
-            for address in sorted(addresses, key=str)
-            if (state := self._state(address.text)) is not None
-        }
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
         return Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:])
 
@@ -306,30 +310,13 @@ class StoreHandlers:
         head = self._catalog.head()
         return self._catalog.usage(address, "" if head is None else head.generation)
 
-    def _state(self, address: str) -> RouteState | None:
-        record = self._catalog.route(address)
-        if record is None:
-            return None
-        usage = self._usage(address)
-        declared = record.contract, record.retention, record.schema, record.secrecy, record.token
-        return RouteState(
-            *declared,
-            usage.events,
-            usage.size_bytes,
-            usage.expired_seq,
-            usage.mark,
-            expired_events=usage.expired_events,
-            newest=usage.newest,
-            generation=usage.generation,
-            by_work=record.by_work,
-        )
-
     async def state(self, sender: Identity, query: AskState) -> StateAnswer:
         """Answer `durable_state`: contract, retention and usage of a route."""
         address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
-        state = self._state(address.text)
-        if state is not None and query.gap_after is not None and query.gap_after >= state.expired_seq:
+        state = self._stored.state(address.text)
+        gap_after = None if address.placeholders else query.gap_after
+        if state is not None and gap_after is not None and gap_after >= state.expired_seq:
             self._scrubber.suspect(address.text)
         return StateAnswer(state)
 
@@ -341,17 +328,12 @@ class StoreHandlers:
         return Described(description_of(query.schema_id, () if record is None else record.schemas))
 
     async def routes(self, sender: Identity, query: ListRoutes) -> RoutePage:
-        """Answer `durable_routes`: contract and secrecy of the durable routes that the sender may read."""
+        """Answer `durable_routes`: the durable routes that the sender may read."""
         book = self._trust.book
         held = (capability for grant in book.grants_of(sender.tag) for capability in grant.capabilities)
         patterns = {capability.pattern for capability in held if capability.actions & Action.META_READ}
         patterns.update(carried(book.grants_of(sender.tag)))
-        listed = [
-            ListedRoute(address, record.contract, record.secrecy)
-            for address, record in sorted(self._catalog.routes().items())
-            if address > query.after and any(pattern_covers(pattern, address) for pattern in patterns)
-        ]
-        return RoutePage(listed[:PAGE_ROUTES_MAX], more=len(listed) > PAGE_ROUTES_MAX)
+        return self._stored.page(query, patterns)
 
     async def generation(self, sender: Identity, query: AskGeneration) -> Generation:
         """Answer `durable_generation`."""
@@ -445,8 +427,8 @@ class StoreHandlers:
         address = Address.parse(query.route)
         require_admin(self._trust.book, sender, "purge a durable route", (address.text,))
         await self._catalog.lead()
-        state = self._state(address.text)
-        if state is None:
+        state = self._stored.state(address.text)
+        if state is None or address.placeholders:
             raise WiringError(f"{address.short} is not a durable route", item=address.short)
         async with self._keeper.checked(address.text) as ledger:
             if address.text in ledger.routes:

@@ -338,7 +338,7 @@ class StoreStream:
     ) -> int:
         """Create a consumer that delivers to the inbox of a node. Return how many messages it has to deliver.
 
-        :param subjects: without wildcards; none for all messages, which needs a windowed `EntryReader`
+        :param subjects: they must not overlap; none for all messages, which needs a windowed `EntryReader`
         :param seq: the first number; 0 begins at the time `since_ns`
         """
         consumer = self.consumer_name(reader, inbox)

@@ -57,6 +57,13 @@ class QueueSettings:
         groups: Iterable[str] | None,
     ) -> QueueSettings:
         """Fill in the defaults."""
+        for route in (jobs, results, poison):
+            if route is not None and route.placeholders:
+                raise WiringError(
+                    f"a queue cannot use {route.text}, which has placeholders",
+                    fix="let a singleton pass its events on to one route",
+                    item=route.text,
+                )
         descriptor = descriptor or DEFAULT_DESCRIPTOR
         descriptor = replace(descriptor, retry=descriptor.retry or DEFAULT_RETRY)
         if groups is None:

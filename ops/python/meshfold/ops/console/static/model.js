@@ -84,15 +84,16 @@ export function meshOf(parts) {
       ...entry(digests, flow, () => digest(name, flow)),
     };
   });
-  return { ...mesh, nodes, now: parts.now };
+  return { ...mesh, nodes, stored: parts.stored?.routes, now: parts.now };
 }
 
 /** All routes, sorted by name. */
-export const useRoutes = (mesh) => useMemo(() => routesOf(mesh), mesh.nodes.flatMap((node) => [node.shares, node.readings]));
+export const useRoutes = (mesh) => useMemo(() => routesOf(mesh), [mesh.stored, ...mesh.nodes.flatMap((node) => [node.shares, node.readings])]);
 
 function routesOf(mesh) {
   const routes = new Map();
   const at = (name) => entry(routes, name, () => ({ name, owners: [], readings: [] }));
+  for (const [route, secrecy] of Object.entries(mesh.stored ?? {})) Object.assign(at(route), { stored: true, secrecy });
   for (const node of mesh.nodes) {
     for (const { route, schema_id: id, secrecy } of node.shares) Object.assign(at(route), { schema: node.schemas[id], secrecy }).owners.push(node.name);
     for (const reading of node.readings) at(reading.route).readings.push(reading);

@@ -1,4 +1,4 @@
-// The list of all shared routes.
+// The list of all shared or stored routes.
 import { html } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { clip, count, plural, rate, sum } from "../format.js";
@@ -11,7 +11,7 @@ const COLUMNS = [
   ["Rate", (route) => (route.readings.length ? rate(Math.max(...route.readings.map((reading) => reading.rate))) : "–"), "number"],
   ["Waiting", (route) => backlog(route.readings), "number"],
   ["Lost", (route) => count(sum(route.readings, (reading) => reading.lost)) + tail(route.readings), "number"],
-  ["Shared by", (route) => route.owners.join(", ") || "–"],
+  ["Shared by", (route) => route.owners.join(", ") || (route.stored ? "nobody now; it is stored" : "–")],
   ["Delivered to", (route) => clip(readers(route).join(", "), 48) || "–"],
   ["Payload", (route) => secrecy(route.secrecy)],
 ];
@@ -27,7 +27,7 @@ export function RoutesView({ mesh, subject }) {
   const [field, fits] = useFilter("routes", subject, "Filter by route or node");
   const rows = useRoutes(mesh).filter((route) => fits(route.name, route.owners, readers(route)));
   return html`
-    <${Head} title="Routes" about="The shared routes that your grants let you see.">${field}<//>
+    <${Head} title="Routes" about="The shared and the stored routes that your grants let you see.">${field}<//>
     <${Card} title=${plural(rows.length, "route")}>
       <${Table} columns=${columns} rows=${rows} shown=${(route) => freshest(mesh, route)} id=${(route) => route.name} empty=${"A route appears here after `node.share(route)`."} />
     <//>`;

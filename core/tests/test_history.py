@@ -1,0 +1,168 @@
+"""A `History` becomes a table, is saved and loaded without a mesh, and is run through operators."""
+
+from __future__ import annotations
+
+import csv
+import json
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import meshfold as mf
+import polars
+import pyarrow as pa
+import pytest
+from meshfold.core.errors import ConfigError, SchemaMismatch, WiringError
+from meshfold.core.history.gap import Gap
+
+SECOND = 10**9
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+
+
+@dataclass
+class Trip:
+    km: float
+    began: datetime
+    fare: Decimal
+    stops: list[str]
+    driver: str | None = None
+
+
+TRIPS = mf.route("truck-1/log/trips", Trip)
+SPEEDS = mf.route("{vehicle}/gps/speed", float)
+FAST = mf.route("hub/gps/fast", float)
+GAP = Gap(TRIPS.text, "expired", 3, None, SECOND)
+
+
+def trips() -> mf.History[Trip]:
+    """Two trips, of which the later one was stored first."""
+    with mf.Graph() as graph:
+        late = graph.publish(TRIPS, Trip(2.5, NOON, Decimal("9.50"), ["a", "b"], "ada"), time=2 * SECOND)
+        early = graph.publish(TRIPS, Trip(1, NOON, Decimal(4), []), time=SECOND, key="k", parents=[late])
+    return mf.History(TRIPS, [late, early], [GAP])
+
+
+def speeds(*samples: tuple[str, int, float]) -> mf.History[float]:
+    """Each sample has a vehicle, the second in which it is published, and a value."""
+    events: list[mf.Event[float]] = []
+    clock = mf.ManualClock()
+    with mf.Graph(clock=clock) as graph:
+        graph.observe(SPEEDS, events.append)
+        now = 0
+        for vehicle, second, value in samples:
+            clock.advance(second - now)
+            now = second
+            graph.publish(SPEEDS.of(vehicle), value)
+    return mf.History(SPEEDS, events)
+
+
+def test_each_field_is_a_column_of_its_type() -> None:
+    frame = polars.DataFrame(trips())
+    assert frame.columns == ["time", "key", "km", "began", "fare", "stops", "driver"]
+    assert frame["time"].dtype == polars.Datetime("ns", "UTC")
+    assert frame.drop("time").rows() == [
+        ("k", 1.0, NOON, Decimal(4), [], None),
+        (None, 2.5, NOON, Decimal("9.5"), ["a", "b"], "ada"),
+    ]
+
+
+def test_an_empty_history_has_the_same_columns() -> None:
+    empty = mf.History(TRIPS, []).to_arrow().schema
+    assert {field.name: field.type for field in empty} == {
+        field.name: field.type for field in trips().to_arrow().schema
+    }
+
+
+def test_a_field_keeps_its_name_and_a_batch_has_its_rows() -> None:
+    batches = mf.route("lab/scope/samples", mf.Schema.arrow(pa.schema([("time", pa.int64())])))
+    with mf.Graph() as graph:
+        event = graph.publish(batches, pa.record_batch({"time": [7, 8]}))
+    table = pa.table(mf.History(batches, [event]))
+    assert (table.column_names, table["time"].to_pylist()) == (["event_time", "key", "time"], [7, 8])
+
+
+def test_a_saved_history_is_loaded_whole_without_a_mesh(tmp_path: Path) -> None:
+    past = trips()
+    past.save(tmp_path / "trips.arrow")
+    loaded = mf.History.load(tmp_path / "trips.arrow", TRIPS)
+
+    def parts(history: mf.History[Trip]) -> list[tuple[Any, ...]]:
+        return [(event.id, event.time, event.key, event.parents, event.value) for event in history]
+
+    assert parts(loaded) == parts(past)
+    assert loaded.gaps == (GAP,)
+    assert [path.name for path in tmp_path.iterdir()] == ["trips.arrow"]
+
+
+def test_a_file_is_read_with_a_later_schema(tmp_path: Path) -> None:
+    @dataclass
+    class Tolled(Trip):
+        toll: int = 0
+
+    trips().save(tmp_path / "trips.arrow")
+    loaded = mf.History.load(tmp_path / "trips.arrow", mf.route(TRIPS.text, Tolled))
+    assert [(trip.km, trip.toll) for trip in loaded.values] == [(1, 0), (2.5, 0)]
+
+
+def test_a_file_that_gives_no_events_says_so(tmp_path: Path) -> None:
+    path = tmp_path / "trips.arrow"
+    with pytest.raises(ConfigError, match="cannot read"):
+        mf.History.load(path, TRIPS)
+    trips().save(path)
+    with pytest.raises(ConfigError, match="has the events of truck-1/log/trips"):
+        mf.History.load(path, FAST)
+    with pytest.raises(SchemaMismatch):
+        mf.History.load(path, mf.route(TRIPS.text, bool))
+    whole = path.read_bytes()
+    for length in (0, len(whole) // 2, len(whole) - 1):
+        path.write_bytes(whole[:length])
+        with pytest.raises(ConfigError, match="damaged"):
+            mf.History.load(path, TRIPS)
+
+
+def test_other_formats_have_the_columns(tmp_path: Path) -> None:
+    for ending in ("parquet", "csv", "jsonl"):
+        trips().save(tmp_path / f"trips.{ending}")
+    assert polars.read_parquet(tmp_path / "trips.parquet").sort("time").equals(polars.DataFrame(trips()))
+    first = next(csv.DictReader((tmp_path / "trips.csv").read_text().splitlines()))
+    assert (first["time"], first["stops"]) == ("1970-01-01T00:00:02.000000000Z", '["a", "b"]')
+    assert [json.loads(line)["km"] for line in (tmp_path / "trips.jsonl").read_text().splitlines()] == [
+        2.5,
+        1,
+    ]
+    with pytest.raises(ConfigError, match="parquet"):
+        trips().save(tmp_path / "trips.xlsx")
+
+
+def test_a_changed_pipeline_shows_its_differences(tmp_path: Path) -> None:
+    speeds(("a", 1, 70.0), ("b", 2, 90.0), ("a", 3, 120.0), ("b", 4, 60.0)).save(tmp_path / "day.arrow")
+    past = mf.History.load(tmp_path / "day.arrow", SPEEDS)
+    before = past.through(lambda graph: graph.pipe(SPEEDS).filter(lambda kmh: kmh > 80).into(FAST))[FAST]
+
+    def changed(graph: mf.Graph) -> None:
+        graph.pipe(SPEEDS).filter(lambda kmh: kmh in (70, 120)).map(lambda kmh: min(kmh, 100.0)).into(FAST)
+
+    differences = past.through(changed)[FAST].differences(before)
+    assert [(change.kind, change.key) for change in differences] == [
+        ("added", "a"),
+        ("removed", "b"),
+        ("changed", "a"),
+    ]
+    assert repr(differences[2]).endswith("120.0 -> 100.0>")
+    assert not before.differences(before)
+
+
+def test_timers_fire_as_they_did_without_any_waiting() -> None:
+    past = speeds(("a", 0, 1.0), ("a", 1, 2.0), ("a", 3600, 3.0), ("a", 7200, 4.0))
+    calm = past.through(lambda graph: graph.pipe(SPEEDS).debounce("10s").into(FAST))[FAST]
+    assert calm.values[:2] == [2.0, 3.0]
+
+
+def test_a_pipeline_that_fails_or_reads_something_else_says_so() -> None:
+    past = speeds(("a", 1, 0.0))
+    with pytest.raises(WiringError, match="does not read"):
+        past.through(lambda graph: None)
+    with pytest.raises(WiringError, match="has failed"):
+        past.through(lambda graph: graph.pipe(SPEEDS).map(lambda kmh: 1 / kmh).into(FAST))

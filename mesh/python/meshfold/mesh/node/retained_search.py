@@ -1,0 +1,63 @@
+"""Answers `find_events` from the graph of a node, and from those of its tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Any, Final
+
+from meshfold.core import Event, Graph
+from meshfold.core.kernel.lineage_search import Causes, EventFilter, retained_events
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.node.failover import Failover
+from meshfold.mesh.node.granted_sight import GrantedSight
+from meshfold.mesh.protocol.event_search import FIND_EVENTS, FindEvents, FoundEvent, FoundEvents
+from meshfold.mesh.rpc.responder import Responder
+from meshfold.security import Identity
+
+__all__ = ("answer_event_search",)
+
+#: Of the parents of an event among those that were asked for, and of the name of its operator. So an answer fits a message.
+PARENTS_MAX: Final = 8
+OPERATOR_CHARS_MAX: Final = 200
+
+
+def answer_event_search(me: ThisNode, trust: MeshTrust, responder: Responder, failover: Failover) -> None:
+    """Answer `FIND_EVENTS` from now on."""
+
+    async def answer(sender: Identity, asked: FindEvents) -> FoundEvents:
+        sight = GrantedSight(me, trust, sender)
+        sight.require_member()
+        causes = Causes(asked.caused_by)
+        wanted = EventFilter() if causes.ids else EventFilter.of(asked.route, asked.trace, asked.correlation)
+        tasks = {term.graph.producer: term.spec.name.text for term in failover.terms()}
+        # In a thread, because a route may retain many events.
+        events = await asyncio.to_thread(_search, failover.graphs(), wanted, causes)
+        shown = [event for event in events if sight.may_read_address(event.route.addr)]
+        rows = [
+            FoundEvent(
+                event=event.id,
+                route=event.route.text,
+                node=me.name if event.producer in tasks else trust.directory.name_of(event.producer),
+                task=tasks.get(event.producer),
+                operator=event.operator and event.operator[:OPERATOR_CHARS_MAX],
+                time=event.time,
+                parents=causes.parents_of(event)[:PARENTS_MAX],
+            )
+            for event in shown[-asked.limit :]
+        ]
+        return FoundEvents(rows, more=len(shown) > len(rows))
+
+    responder.serve(FIND_EVENTS, answer)
+
+
+def _search(graphs: Sequence[Graph], wanted: EventFilter, causes: Causes) -> list[Event[Any]]:
+    events = {
+        event.id: event
+        for graph in graphs
+        for event in retained_events(graph, wanted)
+        if not causes.ids or causes.parents_of(event) or causes.began(event)
+    }
+    return sorted(events.values(), key=attrgetter("time"))

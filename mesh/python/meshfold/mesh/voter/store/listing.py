@@ -1,0 +1,88 @@
+"""`StoredRoutes`: what a voter knows of each durable route, and of all that a route with placeholders matches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Final
+
+from msgspec import structs
+
+from meshfold.core import Address
+from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX
+from meshfold.mesh.protocol.store import ListedRoute, ListRoutes, RoutePage, RouteState
+from meshfold.mesh.voter.store.catalog import StoreCatalog
+from meshfold.mesh.voter.store.usage import RouteUsage
+from meshfold.security.capability import pattern_covers
+
+__all__ = ("StoredRoutes",)
+
+#: The routes of a page with their states. Each has a schema of up to 4 KiB.
+STATES_MAX: Final = 64
+
+
+class StoredRoutes:
+    """Reads this voter's records, which may be behind unless it leads.
+
+    :param usage: returns what the route with an address has in the stream
+    """
+
+    def __init__(self, catalog: StoreCatalog, usage: Callable[[str], RouteUsage]) -> None:
+        self._catalog = catalog
+        self._usage = usage
+
+    def state(self, address: str) -> RouteState | None:
+        """Return the state of a route; None if it is not durable. With placeholders, it has the sums of all matches."""
+        parsed = Address.parse(address)
+        if not parsed.placeholders:
+            return self._state_of_single(address)
+        matches = (text for text in self._addresses(parsed.pattern) if pattern_covers(parsed.pattern, text))
+        states = [state for text in matches if (state := self._state_of_single(text)) is not None]
+        if not states:
+            return None
+        return structs.replace(
+            max(states, key=lambda state: (state.contract != "latest", state.newest.seq)),
+            events=sum(state.events for state in states),
+            size_bytes=sum(state.size_bytes for state in states),
+            expired_seq=max(state.expired_seq for state in states),
+            expired_events=sum(state.expired_events for state in states),
+        )
+
+    def _addresses(self, pattern: str) -> list[str]:
+        """Return, in order, the addresses that begin as a pattern does."""
+        return sorted(self._catalog.addresses(pattern.removesuffix(">").partition("*")[0]))
+
+    def _state_of_single(self, address: str) -> RouteState | None:
+        record = self._catalog.route(address)
+        if record is None:
+            return None
+        usage = self._usage(address)
+        declared = record.contract, record.retention, record.schema, record.secrecy, record.token
+        return RouteState(
+            *declared,
+            usage.events,
+            usage.size_bytes,
+            usage.expired_seq,
+            usage.mark,
+            expired_events=usage.expired_events,
+            newest=usage.newest,
+            generation=usage.generation,
+            by_work=record.by_work,
+        )
+
+    def page(self, query: ListRoutes, readable: Collection[str]) -> RoutePage:
+        """Return the next routes that a query asks for.
+
+        :param readable: the patterns of the routes that may be listed
+        """
+        listed: list[ListedRoute] = []
+        for address in self._addresses(query.pattern):
+            if address <= query.after or not pattern_covers(query.pattern, address):
+                continue
+            if not any(pattern_covers(pattern, address) for pattern in readable):
+                continue
+            if len(listed) == (STATES_MAX if query.states else PAGE_ROUTES_MAX):
+                return RoutePage(listed, more=True)
+            if (record := self._catalog.route(address)) is not None:
+                state = self._state_of_single(address) if query.states else None
+                listed.append(ListedRoute(address, record.contract, record.secrecy, state))
+        return RoutePage(listed, more=False)

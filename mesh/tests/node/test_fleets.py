@@ -1,0 +1,200 @@
+"""A route with placeholders has the events of all that match it, from their first one, in a closed mesh."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import meshfold as mf
+import pytest
+from meshfold.core.errors import GrantDenied, WiringError
+from meshfold.testing import SimulatedMesh
+
+STORED = mf.route("{vehicle}/gps/position", int, keep="1d")
+LIVE = mf.route("{vehicle}/gps/speed", int)
+TOTALS = mf.route("office/gps/totals", int, keep="1d")
+RULES = """
+[roles.tracker]
+reads = ["*/gps/position", "*/gps/speed"]
+publishes = ["office/>"]
+runs = ["*"]
+store = "2GB"
+[nodes]
+tracker = ["tracker*"]
+"""
+
+pytestmark = pytest.mark.mesh(rules=RULES)
+both = pytest.mark.parametrize("route", [LIVE, STORED], ids=["live", "durable"])
+
+Seen = list[tuple[str | None, int]]
+
+
+def pairs(events: Any) -> Seen:
+    return sorted((event.key, event.value) for event in events)
+
+
+async def send(node: mf.Node, route: mf.Route[int], *values: int) -> None:
+    for value in values:
+        await node.publish(route.of(node.name), value, key="a key that the owner chose")
+
+
+def handle(node: mf.Node, route: mf.Route[int]) -> Seen:
+    seen: Seen = []
+
+    @node.on(route)
+    async def note(event: mf.Event[int]) -> None:
+        if event.value < 0:
+            raise mf.Rejected("negative")
+        seen.append((event.key, event.value))
+
+    return seen
+
+
+def add_up(graph: mf.Graph) -> None:
+    graph.pipe(STORED).scan(mf.sum_()).into(TOTALS)
+
+
+@both
+async def test_a_vehicle_that_comes_later_loses_no_event(
+    simulated_mesh: SimulatedMesh, route: mf.Route[int]
+) -> None:
+    tracker, early = await simulated_mesh.start("tracker", "truck-1")
+    await send(early, route, 0)
+    await simulated_mesh.advance(1)
+    handled = handle(tracker, route)
+    stream = tracker.stream(route)
+    single = tracker.stream(route.of("truck-2"))
+    piped = tracker.pipe(route).filter(lambda value: value > 1).stream()
+    await simulated_mesh.advance(3)
+    await send(early, route, 1)
+    for name in ("truck-2", "van"):
+        await send(await simulated_mesh.start(name), route, 1, 2)
+    await simulated_mesh.advance(3)
+    new = [("truck-1", 1), ("truck-2", 1), ("truck-2", 2), ("van", 1), ("van", 2)]
+    assert [pair for pair in sorted(handled) if pair[1]] == new
+    assert pairs(stream.blocking(0)) == new
+    assert [event.value for event in single.blocking(0)] == [1, 2]
+    assert list(piped.blocking(0)) == [2, 2]
+    assert ("truck-1", 0) in handled or not route.is_durable
+    assert not (await simulated_mesh.status()).problems
+
+
+async def test_a_live_reader_gets_the_first_events_of_a_vehicle_that_has_restarted(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    tracker = await simulated_mesh.start("tracker")
+    stream = tracker.graph.stream(LIVE)
+    bridge = await tracker.read(LIVE).ready()
+    truck = await simulated_mesh.start("truck")
+    await send(truck, LIVE, 1)
+    await simulated_mesh.advance(1)
+    await send(await simulated_mesh.restart(truck), LIVE, 2, 3)
+    await simulated_mesh.advance(1)
+    assert pairs(stream.blocking(0)) == [("truck", 1), ("truck", 2), ("truck", 3)]
+    assert (bridge.counters["routes"], bridge.counters["dropped"]) == (1, {})
+    await bridge.close()
+    await send(simulated_mesh.node("truck") or truck, LIVE, 4)
+    await simulated_mesh.advance(2)
+    assert not list(stream.blocking(0))
+
+
+@both
+async def test_a_vehicle_can_neither_speak_for_another_one_nor_read_the_fleet(
+    simulated_mesh: SimulatedMesh, route: mf.Route[int]
+) -> None:
+    truck = await simulated_mesh.start("truck-1")
+    with pytest.raises(GrantDenied):
+        await truck.publish(route.of("truck-2"), 1)
+    with pytest.raises(GrantDenied):
+        truck.read(route)
+    with pytest.raises(WiringError, match="placeholder"):
+        await truck.publish(route, 1)
+
+
+async def test_a_handler_resumes_and_redrives_over_all_vehicles(simulated_mesh: SimulatedMesh) -> None:
+    tracker, truck, van = await simulated_mesh.start("tracker", "truck", "van")
+    seen = handle(tracker, STORED)
+    await send(truck, STORED, 1, -1, 2)
+    await simulated_mesh.until(lambda: len(seen) == 2)
+    await simulated_mesh.stop(tracker)
+    await send(van, STORED, 3)
+    await send(truck, STORED, 4)
+    tracker = await simulated_mesh.restart("tracker")
+    again: Seen = []
+
+    @tracker.on(STORED)
+    async def note(event: mf.Event[int]) -> None:
+        again.append((event.key, event.value))
+
+    await simulated_mesh.advance(5)
+    assert sorted(again) == [("truck", 4), ("van", 3)]
+    assert note.counters["dead_letters"] == 1
+    assert STORED.text in (await simulated_mesh.command("reader ls", check=False)).out
+    await simulated_mesh.command(f"reader redrive tracker note --route {STORED.text}")
+    await simulated_mesh.until(lambda: ("truck", -1) in again)
+
+
+async def test_a_pipeline_keeps_the_state_of_each_vehicle_over_a_crash(simulated_mesh: SimulatedMesh) -> None:
+    tracker, truck, van = await simulated_mesh.start("tracker", "truck", "van")
+    tracker.pipe(STORED).scan(mf.sum_()).into(TOTALS)
+    await send(truck, STORED, 1, 2)
+    await simulated_mesh.advance(3)
+    simulated_mesh.kill(tracker)
+    await send(van, STORED, 10)
+    await send(truck, STORED, 4)
+    tracker = await simulated_mesh.restart("tracker")
+    tracker.pipe(STORED).scan(mf.sum_()).into(TOTALS)
+    await simulated_mesh.advance(5)
+    assert pairs(await tracker.history(TOTALS)) == [("truck", 1), ("truck", 3), ("truck", 7), ("van", 10)]
+
+
+@pytest.mark.parametrize("partitions", [None, pytest.param(2, marks=pytest.mark.soak)])
+async def test_work_that_fails_over_reads_a_fleet(
+    simulated_mesh: SimulatedMesh, partitions: int | None
+) -> None:
+    def declare(node: mf.Node) -> None:
+        if partitions is None:
+            node.singleton("totals")(add_up)
+        else:
+            node.partitioned("totals", route=STORED, partitions=partitions)(add_up)
+
+    first, second, truck = await simulated_mesh.start("tracker-1", "tracker-2", "truck")
+    declare(first)
+    await simulated_mesh.advance(5)
+    await send(truck, STORED, 1, 2)
+    await simulated_mesh.advance(5)
+    declare(second)
+    simulated_mesh.kill(first)
+    await send(await simulated_mesh.start("van"), STORED, 10)
+    await send(truck, STORED, 4)
+    await simulated_mesh.advance(25)
+    assert pairs(await second.history(TOTALS)) == [("truck", 1), ("truck", 3), ("truck", 7), ("van", 10)]
+
+
+async def test_a_vehicle_with_another_schema_does_not_stop_the_others(simulated_mesh: SimulatedMesh) -> None:
+    tracker, truck, odd = await simulated_mesh.start("tracker", "truck", "odd")
+    await odd.publish(mf.route("odd/gps/position", str, keep="1d"), "here", until="durable")
+    await send(truck, STORED, 1)
+    stream = tracker.graph.stream(STORED)
+    tracker.read(STORED)
+    await simulated_mesh.advance(3)
+    assert pairs(stream.blocking(0)) == [("truck", 1)]
+    past = await tracker.history(STORED)
+    assert [(gap.route, gap.reason) for gap in past.gaps] == [("odd/gps/position", "schema")]
+    with pytest.raises(WiringError, match="reads already"):
+        tracker.read(STORED.of("truck"))
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+async def test_a_thousand_vehicles(simulated_mesh: SimulatedMesh) -> None:
+    tracker = await simulated_mesh.start("tracker")
+    stored = handle(tracker, STORED)
+    live = tracker.stream(LIVE)
+    names = [f"truck-{number}" for number in range(1000)]
+    for start in range(0, len(names), 50):
+        trucks = await simulated_mesh.start(*names[start : start + 50])
+        await asyncio.gather(*(send(truck, route, 1) for truck in trucks for route in (STORED, LIVE)))
+    await simulated_mesh.until(lambda: len(stored) == len(names))
+    await simulated_mesh.advance(2)
+    assert sorted(stored) == pairs(live.blocking(0)) == sorted((name, 1) for name in names)
