@@ -37,6 +37,7 @@ nav:
       - guide/web.md
       - guide/calls.md
       - guide/sensors.md
+      - guide/windows.md
       - guide/alarms.md
       - guide/control.md
       - guide/apps.md

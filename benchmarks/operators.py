@@ -36,13 +36,13 @@ def _rolling(graph: Graph, source: Route[float]) -> Pipeline[Any]:
 
 
 def _window(graph: Graph, source: Route[float]) -> Pipeline[Any]:
-    return graph.window(source, width="1ms", aggregate=mean())
+    return graph.pipe(source).window(width="1ms", aggregate=mean())
 
 
 def _lookup(graph: Graph, source: Route[float], combine: Any) -> Pipeline[Any]:
     state = _route("state")
     graph.publish(state, 1.0)
-    return graph.lookup_join(source, state, combine=combine)
+    return graph.pipe(source).lookup_join(state, combine=combine)
 
 
 def one_at_a_time(plan: Plan) -> Callable[[int], float]:

@@ -56,7 +56,9 @@ def by_article(graph: Graph) -> None:
     """The partitioned work."""
     counts = graph.pipe(ORDERS).map(field("count"))
     counts.window(width="333ns", aggregate=mean(), watermark=CLOCK).into(MEANS)
-    graph.lookup_join(ORDERS, PRICES, value[0]["count"] * value[1]["price"], partition_by=True).into(BILLS)
+    graph.pipe(ORDERS).lookup_join(PRICES, value[0]["count"] * value[1]["price"], partition_by=True).into(
+        BILLS
+    )
 
 
 def consume(consumer: QueueConsumer[int]) -> None:

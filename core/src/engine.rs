@@ -43,6 +43,7 @@ mod credit;
 mod defer;
 mod downstream;
 mod ephemeral;
+mod event_time;
 mod held;
 mod history;
 mod install;

@@ -8,7 +8,8 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use crate::event::EventId;
-use crate::operator::{self, BuildError, Operator, Upstream};
+use crate::operator::lookout::Lookout;
+use crate::operator::{self, BuildError, Operator, Upstream, is_prompt, may_drop};
 use crate::registry::DROP_REASONS;
 use crate::value::Value;
 
@@ -106,6 +107,8 @@ pub(crate) struct Stage {
     pub(crate) takes_events: bool,
     /// The later stage that gets the watermark of this one.
     pub(crate) follower: Option<usize>,
+    /// Whether it passes an item on at once or never, and leaves its time as it is.
+    pub(crate) is_prompt: bool,
 }
 
 /// Where results go.
@@ -124,6 +127,8 @@ pub struct Node {
     /// The label of its edges in listings.
     pub label: Arc<str>,
     pub(crate) stages: Vec<Stage>,
+    /// Watches the input for a stage on event time that is behind one that drops items.
+    pub(crate) lookout: Option<Lookout>,
     /// The input edges, each with stage and port.
     pub inputs: Vec<(u32, usize, usize)>,
     /// Where results go.
@@ -211,6 +216,7 @@ impl Node {
                 timed,
                 takes_events,
                 follower: None,
+                is_prompt: is_prompt(&stage.kind, &stage.with),
             });
         }
         pass_watermarks(&mut stages, &spec.stages);
@@ -247,6 +253,7 @@ impl Node {
         Ok(Self {
             name: spec.name.as_str().into(),
             label: spec.label.as_str().into(),
+            lookout: lookout(&stages, &spec.stages),
             stages,
             inputs: Vec::new(),
             sink: spec
@@ -294,9 +301,11 @@ impl Node {
         self.stages.iter().any(|stage| stage.takes_events)
     }
 
-    /// Whether a stage passes its watermark to a later one.
-    pub(crate) fn passes_watermarks(&self) -> bool {
-        self.stages.iter().any(|stage| stage.follower.is_some())
+    /// Return the stage that wants to hear how far the sources of an input have come.
+    pub(crate) fn listener(&self, stage: usize, port: usize) -> Option<usize> {
+        let passes = |at: &&Stage| port == 0 && at.is_prompt;
+        let stage = stage + self.stages.iter().skip(stage).take_while(passes).count();
+        self.stages.get(stage)?.beat_of(port).map(|_| stage)
     }
 
     /// Whether the node is an actor that consists of one callback.
@@ -349,7 +358,22 @@ fn pass_watermarks(stages: &mut [Stage], specs: &[StageSpec]) {
     }
 }
 
+fn lookout(stages: &[Stage], specs: &[StageSpec]) -> Option<Lookout> {
+    let first = stages.iter().position(|stage| !stage.is_prompt)?;
+    let beat = stages[first].beat_of(0)?;
+    let drops = |spec: &StageSpec| may_drop(&spec.kind, &spec.with);
+    let is_needed = specs[..first].iter().any(drops);
+    is_needed.then(|| Lookout::new(first, beat))
+}
+
 impl Stage {
+    fn beat_of(&self, port: usize) -> Option<operator::watermark::Beat> {
+        match &self.run {
+            Run::Native(operator) => operator.beat_of(port),
+            Run::Foreign(_) => None,
+        }
+    }
+
     fn ports(&self) -> usize {
         match &self.run {
             Run::Native(operator) => operator.ports().len(),

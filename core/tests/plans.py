@@ -75,26 +75,35 @@ def keyed(graph: Graph) -> None:
 
 
 def window(graph: Graph) -> None:
-    graph.window(IN, width="100ns", disorder="30ns", grace="40ns", aggregate=mean(), late=LATE).into(OUT)
+    graph.pipe(IN).window(width="100ns", disorder="30ns", grace="40ns", aggregate=mean(), late=LATE).into(OUT)
 
 
 def sliding(graph: Graph) -> None:
-    graph.window(IN, width="100ns", slide="30ns", aggregate=sum_()).into(OUT)
+    graph.pipe(IN).window(width="100ns", slide="30ns", aggregate=sum_()).into(OUT)
     graph.pipe(OUT).map(value * 2).into(MID)
 
 
+def window_behind_a_filter(graph: Graph) -> None:
+    graph.pipe(IN).filter(value > 20).window(width="40ns", disorder="7ns", aggregate=mean()).into(OUT)
+
+
+def window_behind_a_window(graph: Graph) -> None:
+    means = graph.pipe(IN).filter(lambda number: number != 4).window(width="20ns", aggregate=(mean(), max_()))
+    means.window(width="70ns", slide="30ns", aggregate=sum_(of=value[1])).into(OUT)
+
+
 def window_of_values(graph: Graph) -> None:
-    graph.window(IN, width="50ns", disorder="10ns", aggregate=lambda items: float(len(items))).into(OUT)
+    graph.pipe(IN).window(width="50ns", disorder="10ns", aggregate=lambda items: float(len(items))).into(OUT)
 
 
 def other_windows(graph: Graph) -> None:
-    graph.window(IN, gap="20ns", disorder="5ns", aggregate=sum_(), late=LATE).into(OUT)
-    graph.window(IN, 3, aggregate=mean()).into(MID)
+    graph.pipe(IN).window(gap="20ns", disorder="5ns", aggregate=sum_(), late=LATE).into(OUT)
+    graph.pipe(IN).window(3, aggregate=mean()).into(MID)
 
 
 def lookup(graph: Graph) -> None:
     unkeyed(graph)
-    graph.lookup_join(IN, OTHER, combine=value[0] + value[1]).into(OUT)
+    graph.pipe(IN).lookup_join(OTHER, combine=value[0] + value[1]).into(OUT)
     graph.pipe(OUT).map(mean(2)).into(MID)
 
 
@@ -129,14 +138,14 @@ def lookup_of_its_own(graph: Graph) -> None:
 
 def latest(graph: Graph) -> None:
     unkeyed(graph)
-    graph.join_latest(IN, OTHER, combine=value[0] - value[1]).into(OUT)
+    graph.pipe(IN, replay_latest=True).join_latest(OTHER, combine=value[0] - value[1]).into(OUT)
 
 
 def latest_the_other_way(graph: Graph) -> None:
-    graph.join_latest(OTHER, IN, combine=value[0] * value[1]).into(OUT)
+    graph.pipe(OTHER, replay_latest=True).join_latest(IN, combine=value[0] * value[1]).into(OUT)
     unkeyed(graph)
     graph.pipe(OUT).map(mean(2)).into(MID)
-    graph.join_latest(IN, OTHER, LATE, combine=value[0]).into(ASIDE)
+    graph.pipe(IN, replay_latest=True).join_latest(OTHER, LATE, combine=value[0]).into(ASIDE)
 
 
 def distinct_then_more(graph: Graph) -> None:
@@ -146,7 +155,7 @@ def distinct_then_more(graph: Graph) -> None:
 
 def with_itself(graph: Graph) -> None:
     graph.pipe(IN).map(value + 1).into(MID)
-    graph.join_latest(IN, MID, combine=value[0] + value[1]).into(OUT)
+    graph.pipe(IN, replay_latest=True).join_latest(MID, combine=value[0] + value[1]).into(OUT)
 
 
 def interval(graph: Graph) -> None:
@@ -241,6 +250,8 @@ PLANS: Sequence[Plan] = (
     keyed,
     window,
     sliding,
+    window_behind_a_filter,
+    window_behind_a_window,
     window_of_values,
     other_windows,
     lookup,

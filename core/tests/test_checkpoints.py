@@ -11,7 +11,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold.core import Event, Graph, ManualClock, Operator, Schema, count, mean, route, sum_, value
+from meshfold.core import (
+    Event,
+    Graph,
+    KeyState,
+    ManualClock,
+    Operator,
+    Schema,
+    count,
+    mean,
+    route,
+    sum_,
+    top,
+    value,
+)
 from meshfold.core.operators.stage import Port, Stage
 
 A, B, OUT, PULSE, SIDE = (
@@ -22,6 +35,12 @@ SUM = Stage("foreign", {"way": "spread"}, function=lambda port, *events: sum(eve
 GATE = route("check", "test", "gate", schema=Schema.bool())
 
 SHADOW = {"write_ids": True, "fire_and_forget": False, "report_within": 0}
+
+
+def _add(state: KeyState[int], item: int) -> None:
+    state.value += item
+    state.set_timer(state.time + 3 * 10**9)
+
 
 #: Every operator of the engine that has a state. What is no pipeline publishes on `OUT`.
 PLANS: dict[str, Callable[[Graph], Any]] = {
@@ -38,6 +57,7 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     "hysteresis": lambda g: g.pipe(A).hysteresis(20.0, 60.0),
     "interval_join": lambda g: g.pipe(A).interval_join(B, "5s"),
     "join_latest": lambda g: g.pipe(A).join_latest(B, partition_by=True),
+    "key_results": lambda g: g.pipe(A).process(_add, 0, on_timer=lambda state: [state.value], expire="2s"),
     "lookup_join": lambda g: g.pipe(A).lookup_join(B, missing="wait", wait=3.0, partition_by=True),
     "next_epoch": lambda g: g.pipe(A).stage(Stage("next_epoch", {"waiting_max": 9}, (Port(1, PULSE),))),
     "partition": lambda g: g.pipe(A).stage(Stage("partition", {"partitions": 3})),
@@ -52,9 +72,10 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     "shadow": lambda g: g.pipe(A).stage(
         Stage("shadow", SHADOW, (Port(1, B), Port(3, PULSE)), {"desired": SIDE})
     ),
+    "silent_for": lambda g: g.pipe(A).silent_for(1.5),
     "start_with": lambda g: g.pipe(A).start_with(-1, -2),
     "switch": lambda g: g.pipe(GATE).switch({True: A, False: B}),
-    "take": lambda g: g.pipe(A).take(30),
+    "take": lambda g: g.pipe(A).take(15),
     "take until": lambda g: g.pipe(A).take_until(SIDE),
     "template": lambda g: g.pipe(A).stage(
         Stage(
@@ -87,8 +108,12 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
         Stage("inbox", {"direct": True, "tick": {"wait": "zip", "capacity": [90, 90]}}, (Port(1, B),)), SUM
     ),
     "window_time": lambda g: g.pipe(A).window(width="7s", slide="3s", grace="9s"),
+    "window_time of aggregates": lambda g: g.pipe(A).window(
+        width="7s", slide="3s", aggregate=(mean(), top(2))
+    ),
+    "with_time": lambda g: g.pipe(A).scan(lambda total, item: total + item, 0, expire="3s"),
 }
-STATELESS = {"filter", "key", "map", "mark", "repair"}
+STATELESS = {"filter", "key", "map", "mark", "repair", "with_key"}
 
 
 def run(plan: Callable[[Graph], Any], every: int | None) -> list[Any]:

@@ -96,7 +96,7 @@ def test_start_with_comes_before_the_next_event_of_any_route() -> None:
     graph = Graph(clock=ManualClock(5))
     graph.pipe(IN).start_with(1.0).into(OUT)
     seen: list[tuple[float, float]] = []
-    graph.join_latest(NEAR, OUT).observe(seen.append)
+    graph.pipe(NEAR, replay_latest=True).join_latest(OUT).observe(seen.append)
     graph.publish_many(NEAR, [7.0, 8.0])
     assert seen == [(7.0, 1.0), (8.0, 1.0)]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from meshfold.core import Graph, Schema, route, sum_
+from meshfold.core import Graph, Schema, route
 from meshfold.core.flow.connections import connections
 from meshfold.core.flow.mailbox import MailboxDescriptor
 from meshfold.core.model.policy import FlowPolicy
@@ -50,8 +50,8 @@ def test_the_query_tells_the_credit_of_the_moment() -> None:
 
 def test_the_slots_of_a_window_are_credit_that_the_watermark_gives_back() -> None:
     graph = Graph()
-    graph.window(
-        A, width="10ns", watermark=MARKS, items_max=4, aggregate=sum_(), event_time=lambda item: item
+    graph.pipe(A).window(
+        width="10ns", watermark=MARKS, items_max=4, aggregate=sum, event_time=lambda item: item
     ).into(SUMS)
 
     def slots() -> tuple[str, int, int, int]:

@@ -117,7 +117,7 @@ def test_numbers_go_on_over_routes_and_threads() -> None:
     graph = Graph()
     graph.pipe(IN).map(value + 1).into(OUT)
     graph.pipe(OTHER).map(mean(3)).into(MID)
-    graph.join_latest(OUT, MID, combine=value[0] + value[1]).into(ASIDE)
+    graph.pipe(OUT, replay_latest=True).join_latest(MID, combine=value[0] + value[1]).into(ASIDE)
     begin = threading.Barrier(3)
     each = 2_000
     numbers: dict[str, list[int]] = {}

@@ -55,7 +55,7 @@ TEXTS = route("expr", "test", "texts", schema=Schema.str())
 
 
 def run(
-    source: Any, given_values: list[Any], expr: Expr | Aggregate, **envelope: Any
+    source: Any, given_values: list[Any], expr: Expr | Aggregate[Any], **envelope: Any
 ) -> tuple[list[Any], int]:
     graph = Graph()
     seen: list[Any] = []
@@ -114,7 +114,7 @@ def test_the_envelope_is_there_for_expressions() -> None:
     ],
 )
 def test_what_cannot_be_computed_is_a_counted_failure_with_a_reason(
-    source: Any, item: Any, expr: Expr | Aggregate, why: str
+    source: Any, item: Any, expr: Expr | Aggregate[Any], why: str
 ) -> None:
     graph = Graph()
     installed = graph.pipe(source).map(expr).observe(lambda _: pytest.fail("a result"))
@@ -268,7 +268,7 @@ def test_the_smaller_and_the_greater_of_two_are_one_of_them(a: float, b: float) 
     assert list(map(repr, run(source, [a], greatest(value, b))[0])) == [repr(max(a, b))]
 
 
-def dumb(aggregate: Aggregate, items: list[float]) -> float | int:
+def dumb(aggregate: Aggregate[Any], items: list[float]) -> float | int:
     """The aggregate over a list, as one would write it down."""
     match aggregate.what:
         case "mean":

@@ -59,7 +59,7 @@ def told(app: Any) -> None:
 
 def rolled(app: Any) -> None:
     app.graph.pipe(READING).scan(lambda total, value: app.take(value) and total, 0.0).observe(app.take)
-    app.graph.window(READING, width="10ns", aggregate=app.take).observe(app.take)
+    app.graph.pipe(READING).window(width="10ns", aggregate=app.take).observe(app.take)
 
 
 def tapped(app: Any) -> None:

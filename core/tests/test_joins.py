@@ -21,20 +21,20 @@ def test_join_latest_gives_a_result_on_either_side_once_both_are_known() -> None
     graph = Graph()
     graph.publish(LEFT, 1)
     seen: list[Any] = []
-    graph.join_latest(LEFT, RIGHT, combine=lambda a, b: (a, b)).observe(seen.append)
+    graph.pipe(LEFT, replay_latest=True).join_latest(RIGHT, combine=lambda a, b: (a, b)).observe(seen.append)
     assert seen == []
     graph.publish(RIGHT, 10)
     graph.publish(LEFT, 2)
     assert seen == [(1, 10), (2, 10)]
     tuples: list[Any] = []
-    graph.join_latest(LEFT, RIGHT).observe(tuples.append)
+    graph.pipe(LEFT, replay_latest=True).join_latest(RIGHT).observe(tuples.append)
     assert tuples == [(2, 10)]
 
 
 @pytest.mark.covers("M56")
 def test_results_have_both_sides_as_parents_and_the_taints_of_both() -> None:
     graph = Graph()
-    graph.join_latest(LEFT, RIGHT, combine=value[0] + value[1]).into(OUT)
+    graph.pipe(LEFT, replay_latest=True).join_latest(RIGHT, combine=value[0] + value[1]).into(OUT)
     left = graph.publish(LEFT, 1, taints=[Taint.TIME_ESTIMATED])
     right = graph.publish(RIGHT, 2, taints=[Taint.ORDER_POSSIBLY_OUT_OF_ORDER])
     made = graph.latest(OUT)
@@ -51,7 +51,7 @@ def test_two_sides_that_come_of_one_event_are_never_joined_half_changed() -> Non
     graph.pipe(source).map(value * 10).into(LEFT)
     graph.pipe(source).map(lambda item: item * 100).into(RIGHT)
     seen: list[Any] = []
-    graph.join_latest(LEFT, RIGHT).observe(seen.append)
+    graph.pipe(LEFT, replay_latest=True).join_latest(RIGHT).observe(seen.append)
     graph.publish_many(source, [1, 2, 3])
     assert seen == [(10, 100), (20, 200), (30, 300)]
 
@@ -60,25 +60,25 @@ def test_join_latest_by_key_and_of_three() -> None:
     graph = Graph()
     rows = route("join", "test", "rows", schema=Schema.of(dict[str, int], name="rows"))
     seen: list[Any] = []
-    keyed = graph.join_latest(rows, LEFT, partition_by=(field("who"), value % 2))
+    keyed = graph.pipe(rows, replay_latest=True).join_latest(LEFT, partition_by=(field("who"), value % 2))
     keyed.map(value[0]["x"] + value[1]).observe(seen.append)
     graph.publish(rows, {"who": 1, "x": 5})
     graph.publish(LEFT, 2)
     graph.publish(LEFT, 3)
     assert seen == [8]
     three: list[Any] = []
-    graph.join_latest(LEFT, RIGHT, OUT).observe(three.append)
+    graph.pipe(LEFT, replay_latest=True).join_latest(RIGHT, OUT).observe(three.append)
     graph.publish(RIGHT, 1)
     graph.publish(OUT, 2)
     assert three == [(3, 1, 2)]
     with pytest.raises(WiringError, match="2 to 8"):
-        graph.join_latest(LEFT).observe(print)
+        graph.pipe(LEFT, replay_latest=True).join_latest().observe(print)
 
 
 @pytest.mark.covers("M57")
 def test_lookup_join_gives_results_for_the_left_only_and_counts_what_it_drops() -> None:
     graph = Graph()
-    installed = graph.lookup_join(LEFT, RIGHT, combine=lambda a, b: a + b).into(OUT)
+    installed = graph.pipe(LEFT).lookup_join(RIGHT, combine=lambda a, b: a + b).into(OUT)
     graph.publish(LEFT, 1)
     graph.publish(RIGHT, 10)
     graph.publish(RIGHT, 20)
@@ -96,7 +96,7 @@ def test_a_left_value_waits_for_its_right_side_or_expires() -> None:
     clock = ManualClock(0)
     graph = Graph(clock=clock, seed=1)
     seen: list[Any] = []
-    installed = graph.lookup_join(LEFT, RIGHT, missing="wait", wait=1.0).observe(seen.append)
+    installed = graph.pipe(LEFT).lookup_join(RIGHT, missing="wait", wait=1.0).observe(seen.append)
     graph.publish(LEFT, 1)
     assert installed.counters.pending == 1
     clock.advance(0.5)
@@ -109,14 +109,14 @@ def test_a_left_value_waits_for_its_right_side_or_expires() -> None:
     assert (installed.counters.pending, installed.counters.unexplained) == (0, 0)
     none: list[Any] = []
     other = route("join", "test", "never", schema=Schema.int())
-    graph.lookup_join(LEFT, other, missing="none", versioned=False).into(
-        route("join", "test", "pairs", schema=Schema.of(list[int | None], name="pairs"))
+    graph.pipe(LEFT).lookup_join(other, missing="none", versioned=False).into(
+        route("join", "test", "pairs", schema=Schema.of(tuple[int, int | None], name="pairs"))
     )
-    graph.lookup_join(LEFT, other, missing="none").observe(none.append)
+    graph.pipe(LEFT).lookup_join(other, missing="none").observe(none.append)
     graph.publish(LEFT, 3)
     assert none == [(3, None)]
     with pytest.raises(WiringError, match="wait"):
-        graph.lookup_join(LEFT, RIGHT, missing="wait").observe(print)
+        graph.pipe(LEFT).lookup_join(RIGHT, missing="wait").observe(print)
 
 
 Row = tuple[str, int, str]
@@ -144,7 +144,7 @@ rows_strategy = st.lists(
 def test_interval_join_finds_each_pair_once_in_any_order(rows: list[Row], within: int) -> None:
     graph = Graph()
     seen: list[Any] = []
-    installed = graph.interval_join(LEFT, RIGHT, f"{within}ns", disorder="1us").observe(seen.append)
+    installed = graph.pipe(LEFT).interval_join(RIGHT, f"{within}ns", disorder="1us").observe(seen.append)
     for place, (side, time, key) in enumerate(rows):
         graph.publish(LEFT if side == "left" else RIGHT, place, time=time, key=key)
     assert sorted(seen) == pairs(rows, within)
@@ -160,8 +160,8 @@ def test_with_a_watermark_only_late_rows_are_missing_and_they_are_told(
     graph = Graph()
     seen: list[Any] = []
     late: list[int] = []
-    join = graph.interval_join(
-        LEFT, RIGHT, f"{within}ns", disorder=f"{disorder}ns", grace=f"{grace}ns", late=(LATE_LEFT, LATE_RIGHT)
+    join = graph.pipe(LEFT).interval_join(
+        RIGHT, f"{within}ns", disorder=f"{disorder}ns", grace=f"{grace}ns", late=(LATE_LEFT, LATE_RIGHT)
     )
     installed = join.observe(seen.append)
     for r in (LATE_LEFT, LATE_RIGHT):
@@ -187,7 +187,7 @@ def test_with_a_watermark_only_late_rows_are_missing_and_they_are_told(
 @pytest.mark.covers("M58")
 def test_state_is_forgotten_behind_the_watermark() -> None:
     graph = Graph()
-    installed = graph.interval_join(LEFT, RIGHT, "5ns").observe(print)
+    installed = graph.pipe(LEFT).interval_join(RIGHT, "5ns").observe(print)
     for time in range(100, 200):
         graph.publish(RIGHT, time, time=time, key="k")
         graph.publish(LEFT, time, time=time, key="k")
@@ -198,11 +198,11 @@ def test_state_is_forgotten_behind_the_watermark() -> None:
 @pytest.mark.covers("M58")
 def test_rows_without_a_key_are_refused_unless_a_cross_was_meant() -> None:
     graph = Graph()
-    installed = graph.interval_join(LEFT, RIGHT, "5ns").observe(print)
+    installed = graph.pipe(LEFT).interval_join(RIGHT, "5ns").observe(print)
     graph.publish(LEFT, 1, time=1)
     assert installed.describe().failed == 1
     seen: list[Any] = []
-    graph.interval_join(LEFT, RIGHT, "5ns", unsafe_cross=True).observe(seen.append)
+    graph.pipe(LEFT).interval_join(RIGHT, "5ns", unsafe_cross=True).observe(seen.append)
     graph.publish(LEFT, 1, time=1)
     graph.publish(RIGHT, 2, time=2)
     assert seen == [(1, 2)]
@@ -229,10 +229,12 @@ def test_a_join_restored_from_a_checkpoint_knows_what_it_knew(kind: str) -> None
 
 
 @pytest.mark.covers("M60")
-def test_stateful_map_keeps_a_state_and_the_taints_that_went_into_it() -> None:
+def test_a_scan_with_a_result_keeps_a_state_and_the_taints_that_went_into_it() -> None:
     graph = Graph()
     installed = (
-        graph.pipe(LEFT).stateful_map(lambda state, item: (state + item, state * 100 + item), 0).into(OUT)
+        graph.pipe(LEFT)
+        .scan(lambda state, item: (state + item, state * 100 + item), 0, with_result=True)
+        .into(OUT)
     )
     graph.flow.retain(OUT, history=9)
     graph.publish(LEFT, 1, taints=[Taint.TIME_UNKNOWN])
@@ -241,7 +243,11 @@ def test_stateful_map_keeps_a_state_and_the_taints_that_went_into_it() -> None:
     assert [event.taints for event in graph.replay(OUT).events] == [["TIME_UNKNOWN"], ["TIME_UNKNOWN"]]
     state = installed.checkpoint()
     installed.close()
-    again = graph.pipe(LEFT).stateful_map(lambda state, item: (state + item, state * 100 + item), 0).into(OUT)
+    again = (
+        graph.pipe(LEFT)
+        .scan(lambda state, item: (state + item, state * 100 + item), 0, with_result=True)
+        .into(OUT)
+    )
     again.restore(state)
     graph.publish(LEFT, 4)
     last = graph.latest(OUT)

@@ -226,7 +226,7 @@ def test_sums_and_deviations_of_ten_million_values_are_exact_to_a_billionth() ->
         sinks = {}
         for what in wanted:
             sinks[what] = route("num", "test", f"{what} of many", schema=Schema.float())
-            made: Aggregate = KINDS[what](size)
+            made: Aggregate[Any] = KINDS[what](size)
             graph.pipe(FLOATS).map(made).into(sinks[what])
         for begin in range(0, many, 1_000_000):
             graph.publish_many(FLOATS, values[begin : begin + 1_000_000])
@@ -252,7 +252,7 @@ def test_no_sum_or_square_on_the_way_leaves_the_range_of_floats(unit: float, siz
             graph = Graph()
             seen = list[float]()
             graph.pipe(FLOATS).map(kind(size)).observe(seen.append)
-            graph.window(FLOATS, 3, full_only=True, aggregate=kind()).observe(seen.append)
+            graph.pipe(FLOATS).window(3, full_only=True, aggregate=kind()).observe(seen.append)
             for number in numbers:
                 graph.publish(FLOATS, number)
             expected = float(reference([Fraction(number) for number in numbers]))

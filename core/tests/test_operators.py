@@ -16,7 +16,7 @@ def test_an_operator_is_visible_with_its_stages_and_can_be_removed() -> None:
     graph.publish_many(A, [1.0, 1.0, 2.0])
     info = operator.describe()
     assert [stage.kind for stage in info.stages] == ["foreign", "distinct"]
-    assert info.stages[1].config == {"keys_max": 65_536}
+    assert info.stages[1].config == {}
     assert info.stages[1].gauges == {"keys": 1, "evicted": 0}
     (entry,) = info.inputs
     assert (entry.route, entry.stage, entry.port, info.sink) == (A, 0, "in", B)

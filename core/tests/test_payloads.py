@@ -76,7 +76,7 @@ def test_a_function_never_gets_none_for_a_payload_that_is_not_here() -> None:
     graph.pipe(CLOUD).do_action(got.append).into(copy, name="called")
     graph.pipe(CLOUD).observe(got.append, name="observed")
     graph.pipe(CLOUD).filter(value != "x").into(copy, name="expression")
-    graph.window(CLOUD, 2).observe(got.append, name="window")
+    graph.pipe(CLOUD).window(2).observe(got.append, name="window")
     graph.payloads.publish(CLOUD, LazyPayloadSource(Disk()))
     assert got == []
     count, failures = graph.failures()

@@ -179,7 +179,7 @@ def compare(random: Random, extent: dict[str, str], make: Callable[..., Windows 
     aggregate, result, schema = random.choice(CONTENTS)
     options: dict[str, Any] = {"grace": f"{grace}ns", "aggregate": aggregate, "late": LATE[0], **extent}
     options |= {"watermark": MARKS} if disorder is None else {"disorder": f"{disorder}ns"}
-    reader = Reader(random, results_into(lambda graph: graph.window(LEFT, **options), schema))
+    reader = Reader(random, results_into(lambda graph: graph.pipe(LEFT).window(**options), schema))
     reference = make(grace=grace, disorder=disorder, result=result)
 
     def told(mark: int) -> None:
@@ -204,7 +204,9 @@ def joins(random: Random) -> None:
             "unsafe_cross": False,
         }
         keyed = {"partition_by": None}
-        build = observed(lambda graph: graph.interval_join(*SIDES, f"{within}ns", **options, **keyed))
+        build = observed(
+            lambda graph: graph.pipe(SIDES[0]).interval_join(SIDES[1], f"{within}ns", **options, **keyed)
+        )
         reference: Any = IntervalJoin(within, grace, disorder)
     elif kind == "latest":
         build = observed(lambda graph: graph.pipe(LEFT).join_latest(SIDES[1], partition_by=True))
@@ -239,7 +241,7 @@ def rolling(random: Random) -> None:
     size = random.randint(1, 8)
     keys_max = random.choice([2, 3, 100])
     aggregate, result = random.choice(AGGREGATES)
-    build = observed(lambda graph: graph.window(LEFT, size, aggregate=aggregate, keys_max=keys_max))
+    build = observed(lambda graph: graph.pipe(LEFT).window(size, aggregate=aggregate, keys_max=keys_max))
     reader = Reader(random, build)
     reference = Rolling(size, keys_max, result)
     play(random, reader, lambda entry, _: reference.take(entry))

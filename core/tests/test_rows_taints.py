@@ -50,7 +50,7 @@ def mailbox(graph: Graph, source: Route[float], sink: Route[float]) -> object:
 
 
 def windowed(graph: Graph, source: Route[float], sink: Route[float]) -> object:
-    return graph.window(source, 2, aggregate=mean()).into(sink)
+    return graph.pipe(source).window(2, aggregate=mean()).into(sink)
 
 
 #: One hop of each kind: installs it from one route to another.
@@ -63,7 +63,7 @@ HOPS: dict[str, Callable[[Graph, Route[float], Route[float]], object]] = {
     "filter": lambda g, a, b: g.pipe(a, replay_latest=True).filter(value > -1).into(b),
     "flat map": lambda g, a, b: g.pipe(a).flat_map(lambda item: [item]).into(b),
     "distinct": lambda g, a, b: g.pipe(a).distinct().into(b),
-    "stateful map": lambda g, a, b: g.pipe(a).stateful_map(twice, 0.0).into(b),
+    "stateful map": lambda g, a, b: g.pipe(a).scan(twice, 0.0, with_result=True).into(b),
     "scan": lambda g, a, b: g.pipe(a).scan(lambda state, item: state + item, 0.0).into(b),
     "rolling": lambda g, a, b: g.pipe(a).map(mean(3)).into(b),
     "count window": windowed,
@@ -72,8 +72,8 @@ HOPS: dict[str, Callable[[Graph, Route[float], Route[float]], object]] = {
     "resistor": lambda g, a, b: g.resistor(a, b, gate=lambda item: True),
     "dedupe": lambda g, a, b: g.pipe(a).dedupe().into(b),
     "throttle": lambda g, a, b: g.pipe(a).throttle(1e-9).into(b),
-    "join latest": lambda g, a, b: g.join_latest(a, OTHER, combine=value[0]).into(b),
-    "lookup join": lambda g, a, b: g.lookup_join(a, OTHER, value[0]).into(b),
+    "join latest": lambda g, a, b: g.pipe(a, replay_latest=True).join_latest(OTHER, combine=value[0]).into(b),
+    "lookup join": lambda g, a, b: g.pipe(a).lookup_join(OTHER, value[0]).into(b),
     "fan in": lambda g, a, b: g.shapes.fan_in([a, PULSE_SIDE], b, order="unsafe"),
     "scatter": lambda g, a, b: g.shapes.scatter(a, [b], by="turns"),
 }
@@ -104,7 +104,7 @@ def test_taints_of_every_domain_go_through_three_hops_of_every_kind(hop: str) ->
 @pytest.mark.covers("M94")
 def test_a_value_that_means_nothing_is_wrong_vanishes_beside_a_worse_one() -> None:
     graph = Graph()
-    graph.join_latest(IN, OTHER, combine=value[0] + value[1]).into(OUT)
+    graph.pipe(IN, replay_latest=True).join_latest(OTHER, combine=value[0] + value[1]).into(OUT)
     graph.publish(IN, 1.0, taints=[Taint.TIME_PERFECT, Taint.TRUST_VERIFIED])
     graph.publish(OTHER, 1.0, taints=[Taint.TIME_ESTIMATED])
     made = graph.latest(OUT)

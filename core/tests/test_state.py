@@ -128,9 +128,9 @@ def test_functions_go_on_with_states_that_json_does_not_know() -> None:
     plans: dict[str, Any] = {
         "an int that becomes a float": lambda pipe: pipe.scan(lambda total, item: total + item, 0),
         "infinity": lambda pipe: pipe.scan(max, -math.inf),
-        "a tuple of None": lambda pipe: pipe.stateful_map(lambda old, item: ((item,), old), None),
-        "a local class": lambda pipe: pipe.stateful_map(
-            lambda state, item: (Local(max(state.highest, item)), state.highest), Local()
+        "a tuple of None": lambda pipe: pipe.scan(lambda old, item: ((item,), old), None, with_result=True),
+        "a local class": lambda pipe: pipe.scan(
+            lambda state, item: (Local(max(state.highest, item)), state.highest), Local(), with_result=True
         ),
     }
     values = [0.5, math.inf, 1.25, -2.0]
@@ -168,7 +168,9 @@ def test_a_checkpoint_of_the_graph_has_the_states_of_functions(tmp_path: Path) -
     def begin(store: Keyspace) -> Graph:
         graph = Graph(name="service")
         pipe = graph.pipe(IN).scan(lambda total, item: total + item, 0.0)
-        pipe.stateful_map(lambda last, item: (item, (last, item)), None).observe(seen.append, name="sums")
+        pipe.scan(lambda last, item: (item, (last, item)), None, with_result=True).observe(
+            seen.append, name="sums"
+        )
         assert restore_checkpoint(graph, store) == []
         return graph
 

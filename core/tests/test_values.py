@@ -283,7 +283,9 @@ STATEFUL: dict[str, Callable[[Any], Any]] = {
     "scan that changes its state in place": lambda pipe: pipe.scan(
         lambda all_, v: (all_.append(v), all_)[1], []
     ),
-    "stateful_map": lambda pipe: pipe.stateful_map(lambda total, v: (total + v, total + v), 0.0),
+    "scan with a result": lambda pipe: pipe.scan(
+        lambda total, v: (total + v, total + v), 0.0, with_result=True
+    ),
     "reduce": lambda pipe: pipe.reduce(lambda total, v: total + v, 0.0, trigger=TRIGGER),
     "change": lambda pipe: pipe.filter(ChangeFilter(1.0)),
     "threshold": lambda pipe: pipe.filter(ThresholdFilter(1.5, 0.5)),

@@ -16,6 +16,7 @@ mod envelope;
 mod errors;
 mod event;
 mod event_lists;
+mod event_time;
 mod failures;
 mod fork;
 mod graph;
@@ -82,6 +83,8 @@ mod _native {
         batch_events, guard_batch, pack_events, partition_events, push_events, slice_batch,
         unpack_events, with_payload,
     };
+    #[pymodule_export]
+    use crate::event_time::{end_input, tell_progress, wants_progress};
     #[pymodule_export]
     use crate::failures::{failure_rows, note_failure, on_failure};
     #[pymodule_export]

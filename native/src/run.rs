@@ -228,6 +228,7 @@ impl Functions {
                 .map(|row| one(&chunk.values.get(row)))
                 .collect(),
             Batch::Items(items) => items.iter().map(|(_, item)| one(&item.value)).collect(),
+            Batch::Mark(_) => Vec::new(),
         })
     }
 }

@@ -190,9 +190,7 @@ impl Engine {
                             continue;
                         };
                         ok &= !node.boundary && !node.takes_events() && !nodes.contains(id);
-                        // A watermark has its place between single items.
-                        ok &= !node.passes_watermarks();
-                        // So has an item of a side output that the caller encodes.
+                        // An item of a side output that the caller encodes has its place between single items.
                         ok &= node.sides.iter().all(|side| lies_here(&side.2));
                         nodes.push(*id);
                         calls += node.foreign() + usize::from(node.sink == Sink::Host);

@@ -11,7 +11,7 @@ use crate::brief::Brief;
 use crate::event::{Event, EventId};
 use crate::node::{Node, Run, Sink};
 use crate::operator::inputs::Inputs;
-use crate::operator::{Fate, Item, MAIN, Move, WATERMARK};
+use crate::operator::{Fate, Item, MAIN, Move, PROGRESS, WATERMARK};
 use crate::payload::Payload;
 use crate::registry::DropReason;
 use crate::value::Value;
@@ -411,6 +411,18 @@ impl Engine {
             mut item,
         } = work;
         let node = self.nodes.get_mut(&id)?;
+        if (stage, port) == (0, 0)
+            && let Some(lookout) = &mut node.lookout
+            && let Some(mark) = lookout.mark_of(&item)
+        {
+            // It is processed after everything that the item causes in this node.
+            self.stack.push(Work {
+                node: id,
+                stage: lookout.stage,
+                port: PROGRESS,
+                item: mark,
+            });
+        }
         while let Some(at) = node.stages.get_mut(stage) {
             let timed = at.timed;
             let operator = match &mut at.run {

@@ -12,7 +12,8 @@ use super::{Engine, Kind, Outcome, Step};
 use crate::event::Event;
 use crate::node::{self, Sink};
 use crate::operator::chunk::Landing;
-use crate::operator::{Batch, Chunk, Column, Item, MAIN, Ran};
+use crate::operator::lookout::Mark;
+use crate::operator::{Batch, Chunk, Column, Item, MAIN, Ran, WATERMARK};
 use crate::value::Value;
 
 /// Events, each with the index of the value in the run that caused it.
@@ -67,6 +68,32 @@ pub enum Made {
     Column(Option<Vec<u32>>, Column, Vec<(u32, String)>),
     /// One result for each item.
     Each(Vec<Outcome>),
+}
+
+/// What a stage has emitted for the batches of a run.
+#[derive(Default)]
+struct Emitted {
+    batches: Vec<Batch>,
+    /// Items of side outputs: (output, index of the value that caused it, item).
+    sides: Vec<(usize, u32, Item)>,
+    /// The stage that gets its watermark.
+    follower: Option<usize>,
+}
+
+impl Emitted {
+    fn add(&mut self, row: u32, side: usize, item: Item) {
+        match (side, self.batches.last_mut(), self.follower) {
+            (MAIN, Some(Batch::Items(items)), _) => items.push((row, item)),
+            (MAIN, ..) => self.batches.push(Batch::Items(vec![(row, item)])),
+            (WATERMARK, _, Some(stage)) => self.batches.push(Batch::Mark(Mark {
+                stage,
+                port: WATERMARK,
+                row,
+                item,
+            })),
+            _ => self.sides.push((side, row, item)),
+        }
+    }
 }
 
 impl Execution {
@@ -309,7 +336,13 @@ impl Engine {
                         Batch::Items(events.into_iter().map(item).collect())
                     }
                 };
-                let batches = arrival.loads.into_iter().map(enter).collect();
+                let mut batches = arrival.loads.into_iter().map(enter).collect();
+                if (stage, port) == (0, 0)
+                    && let Some(lookout) =
+                        self.nodes.get_mut(&node).and_then(|at| at.lookout.as_mut())
+                {
+                    batches = lookout.marked(batches);
+                }
                 self.run_stages(execution, node, stage, port, batches);
             }
             Kind::Forward(sink, _) => {
@@ -378,25 +411,37 @@ impl Engine {
     ) -> Vec<Batch> {
         let mut out = std::mem::take(&mut self.out);
         out.more = false;
-        let (mut done, mut sides) = (Vec::new(), Vec::new());
+        let mut done = Emitted::default();
         let mut open: VecDeque<Batch> = batches.into();
         while let Some(batch) = open.pop_front() {
             let Some(node) = self.nodes.get_mut(&at.0) else {
                 break;
             };
             let timed = node.stages.get(at.1).is_some_and(|stage| stage.timed);
+            done.follower = node.stages.get(at.1).and_then(|stage| stage.follower);
             let Some(operator) = node.operator(at.1) else {
                 break;
             };
+            let mut port = at.2;
             let items = match batch {
+                Batch::Mark(mark) if mark.stage == at.1 => {
+                    port = mark.port;
+                    vec![(mark.row, mark.item)]
+                }
+                Batch::Mark(_) => {
+                    done.batches.push(batch);
+                    continue;
+                }
                 Batch::Items(items) => items,
                 Batch::Chunk(chunk) => match operator.on_chunk(at.2, chunk, &mut out) {
                     Ran::Done(chunk) => {
-                        done.push(Batch::Chunk(chunk));
+                        done.batches.push(Batch::Chunk(chunk));
                         Vec::new()
                     }
                     Ran::Items(items, rest) => {
-                        done.push(Batch::Items(items));
+                        items
+                            .into_iter()
+                            .for_each(|(row, side, item)| done.add(row, side, item));
                         if let Some(rest) = rest {
                             open.push_front(Batch::Chunk(rest));
                         }
@@ -411,24 +456,17 @@ impl Engine {
                     }
                 },
             };
-            let mut results = Vec::new();
             for (row, item) in items {
-                operator.on_item(at.2, item, &mut out);
-                let (mut emitted, mut aside) = (Vec::new(), Vec::new());
-                for (side, item) in out.items.drain(..) {
-                    if side == MAIN {
-                        emitted.push((row, item));
-                    } else {
-                        aside.push((side, row, item));
-                    }
-                }
-                results.append(&mut emitted);
+                operator.on_item(port, item, &mut out);
+                let before = done.sides.len();
+                out.items
+                    .drain(..)
+                    .for_each(|(side, item)| done.add(row, side, item));
                 // In the same order as `spill`: last item first.
-                sides.extend(aside.into_iter().rev());
+                done.sides[before..].reverse();
                 let why = out.failures.drain(..);
                 execution.failed.extend(why.map(|why| (row, at.0, why)));
             }
-            done.push(Batch::Items(results));
             let faults = out.faults.drain(..);
             execution
                 .failed
@@ -441,8 +479,8 @@ impl Engine {
             }
         }
         self.out = out;
-        self.run_sides(execution, at, &sides);
-        done
+        self.run_sides(execution, at, &done.sides);
+        done.batches
     }
 
     /// Publish the items of side outputs on their routes.
@@ -520,6 +558,7 @@ impl Engine {
             Batch::Items(items) => items
                 .iter()
                 .all(|(_, item)| item.value.encode(codec, route).is_some()),
+            Batch::Mark(_) => true,
         };
         if !batches.iter().all(fits) {
             return self.call_end(id, batches);
@@ -528,6 +567,7 @@ impl Engine {
         let mut loads = Vec::with_capacity(batches.len());
         for batch in batches {
             loads.push(match batch {
+                Batch::Mark(_) => continue,
                 Batch::Items(items) => self.land_items(execution, id, route, items),
                 Batch::Chunk(mut chunk) => {
                     let len = chunk.len();
@@ -571,6 +611,7 @@ impl Engine {
         let mut taken = 0;
         for (batch, made) in batches.into_iter().zip(made) {
             match (batch, made) {
+                (mark @ Batch::Mark(_), _) => next.push(mark),
                 (Batch::Chunk(mut chunk), Made::Column(picks, values, failed)) => {
                     let row = |(row, why)| (chunk.row(row as usize), id, why);
                     execution.failed.extend(failed.into_iter().map(row));

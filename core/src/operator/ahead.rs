@@ -29,6 +29,12 @@ pub(super) enum Fits {
 }
 
 impl Ahead {
+    /// Whether a time is known to be plausible. It does not count as an item.
+    pub(super) fn admits(&self, max: i64, time: i64, wall: i64) -> bool {
+        let follows = |latest: i64| self.agreed && time <= latest.saturating_add(max);
+        time.abs_diff(wall) <= max.unsigned_abs() || self.latest.is_some_and(follows)
+    }
+
     /// Check a time, which may be at most `max` ahead of the latest one. A time that is within `max` of the wall clock
     /// is always accepted, because it may follow a period without events.
     pub(super) fn judge(&mut self, max: i64, time: i64, wall: i64) -> Fits {

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::lookout::Mark;
 use super::{Item, Lineage, Record};
 use crate::event::{self, Event, EventId, Extra, ParentRange, add_range, root_trace};
 use crate::payload::Payload;
@@ -345,6 +346,8 @@ pub enum Batch {
     Chunk(Chunk),
     /// Single items.
     Items(Vec<(u32, Item)>),
+    /// No items, but news of event time for a later stage. It keeps its place among the batches.
+    Mark(Mark),
 }
 
 /// What an operator did with a chunk.
@@ -353,19 +356,20 @@ pub enum Batch {
 pub enum Ran {
     /// It processed the whole chunk.
     Done(Chunk),
-    /// It processed a part. These are the results, with the index of the value that caused each, and the rest of the
-    /// chunk.
-    Items(Vec<(u32, Item)>, Option<Chunk>),
+    /// It processed a part. These are the results, each with the index of the value that caused it and with its output,
+    /// and the rest of the chunk.
+    Items(Vec<(u32, usize, Item)>, Option<Chunk>),
     /// It processed nothing. Pass this many rows as single items, then the rest of the chunk again.
     Alone(usize, Chunk),
 }
 
 impl Batch {
-    /// Whether there are no items.
+    /// Whether there is nothing to pass on.
     pub fn is_empty(&self) -> bool {
         match self {
             Self::Chunk(chunk) => chunk.is_empty(),
             Self::Items(items) => items.is_empty(),
+            Self::Mark(_) => false,
         }
     }
 
@@ -374,6 +378,7 @@ impl Batch {
         match self {
             Self::Chunk(chunk) => chunk.len(),
             Self::Items(items) => items.len(),
+            Self::Mark(_) => 0,
         }
     }
 
@@ -382,6 +387,7 @@ impl Batch {
         match self {
             Self::Chunk(chunk) => chunk.items(),
             Self::Items(items) => items,
+            Self::Mark(_) => Vec::new(),
         }
     }
 }
@@ -532,7 +538,7 @@ impl Chunk {
         (trace != self.causality.at(row)).then(|| root_trace(&trace))
     }
 
-    fn ranges(&self, row: usize) -> Vec<ParentRange> {
+    pub(crate) fn ranges(&self, row: usize) -> Vec<ParentRange> {
         let own = self.ids.at(row).range();
         match &self.parents {
             Parents::Own => vec![own],

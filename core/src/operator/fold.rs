@@ -5,6 +5,7 @@
 //! maximum, first and last are ints.
 
 mod parts;
+mod running;
 mod sliding;
 
 use std::cmp::Ordering;
@@ -18,6 +19,7 @@ use crate::expr::{Expr, Fault};
 use crate::number::Number;
 use crate::value::Value;
 use parts::{Part, Pick, Spread, Total};
+pub(super) use running::Running;
 use sliding::Sliding;
 
 /// What an aggregate computes.
@@ -82,6 +84,11 @@ impl Aggregate {
         self.what == What::Quantile
     }
 
+    /// Whether it has to in a window on event time, whose numbers arrive in any order.
+    pub(super) fn keeps_all_in_time(&self) -> bool {
+        matches!(self.what, What::Quantile | What::Ema)
+    }
+
     /// Return the number of an item. A count accepts any value.
     pub fn number(&self, item: &Item) -> Result<Number, Fault> {
         if self.what == What::Count {
@@ -133,7 +140,7 @@ impl Aggregate {
 }
 
 /// The numbers of a chunk, one for each row.
-pub(super) enum Numbers {
+pub(crate) enum Numbers {
     Floats(Vec<f64>),
     Ints(Vec<i64>),
 }

@@ -1,5 +1,4 @@
 //! `hysteresis`: true once a value reaches `high`, until it falls to `low`. Emits the first state and every change.
-//! `carry`: adds the taints of all earlier items to each item.
 
 use serde::Deserialize;
 use serde_json::Value as Config;
@@ -73,30 +72,5 @@ impl Operator for Hysteresis {
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
         self.on.replace(load(state)?)
-    }
-}
-
-#[derive(Default)]
-struct Carry(u64);
-
-/// Follows a callback with state. The engine does not know what that state depends on, so every taint is kept.
-pub(super) fn carry() -> Box<dyn Operator> {
-    Box::new(Carry::default())
-}
-
-impl Operator for Carry {
-    fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
-        self.0 |= item.taints;
-        item.mark(self.0);
-        out.emit(item);
-    }
-
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.0)
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.0 = load(state)?;
-        Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! `interval_join`: emits each pair of items that have the same key and event times at most `within` apart.
+//! `interval_join`: emits each pair of items that have the same key, if the right one is at most `before` earlier and
+//! at most `after` later than the left one in event time.
 //!
 //! An item is stored until no matching item can arrive in time any more. So no pair is missed.
 //!
@@ -13,7 +14,7 @@ use serde_json::Value as Config;
 use super::ahead::Fits;
 use super::compute::Keys;
 use super::keyed::Key;
-use super::watermark::{Clock, TimeSettings, Watermark};
+use super::watermark::{Beat, Clock, TimeSettings, Watermark};
 use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Operator, Out, Upstream, config, load, save};
 use crate::event::{EventId, Tag};
@@ -23,7 +24,8 @@ use crate::value::Value;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Settings {
-    within: i64,
+    before: i64,
+    after: i64,
     clock: TimeSettings,
     /// Whether to pair all items, without a key. It must be set explicitly.
     #[serde(default)]
@@ -45,7 +47,9 @@ type ByTime = BTreeMap<(i64, u64), Item>;
 struct Side {
     /// Items by key, then by time and order.
     kept: BTreeMap<Key, ByTime>,
+    /// The events among them. Results of an earlier stage may share an id, and are not in here.
     ids: BTreeSet<EventId>,
+    len: usize,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -61,6 +65,9 @@ struct State {
 
 struct Interval {
     by: Keys,
+    /// For each side, how much earlier than its item the other one may be.
+    earlier: [i64; 2],
+    /// The greater of the two.
     within: i64,
     unsafe_cross: bool,
     clock: Clock,
@@ -74,17 +81,20 @@ struct Interval {
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let Settings {
-        within,
+        before,
+        after,
         clock,
         unsafe_cross,
         by,
         items_max,
     } = config(with)?;
-    if within < 0 {
-        return Err(BuildError("within cannot be negative".into()));
+    if before < 0 || after < 0 {
+        return Err(BuildError("before and after cannot be negative".into()));
     }
+    let within = before.max(after);
     Ok(Box::new(Interval {
         by: Keys::compile(&by)?,
+        earlier: [before, after],
         within,
         unsafe_cross,
         clock: Clock::compile(&clock)?
@@ -99,7 +109,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 
 impl Interval {
     fn items(&self) -> usize {
-        self.state.sides.iter().map(|side| side.ids.len()).sum()
+        self.state.sides.iter().map(|side| side.len).sum()
     }
 
     fn pair(&mut self, port: usize, mut item: Item, out: &mut Out) {
@@ -132,7 +142,7 @@ impl Interval {
             out.drop(DropReason::Late, &item);
             return out.side(port, item.made());
         }
-        if self.state.sides[port].ids.contains(&item.id) {
+        if item.edge != 0 && self.state.sides[port].ids.contains(&item.id) {
             self.state.duplicates += 1;
             return out.drop(DropReason::Coalesced, &item);
         }
@@ -172,8 +182,8 @@ impl Interval {
         let Some(others) = self.state.sides[1 - port].kept.get(key) else {
             return;
         };
-        let from = (time.saturating_sub(self.within), 0);
-        let to = (time.saturating_add(self.within), u64::MAX);
+        let from = (time.saturating_sub(self.earlier[port]), 0);
+        let to = (time.saturating_add(self.earlier[1 - port]), u64::MAX);
         for ((other_time, _), other) in others.range(from..=to) {
             let mut made = item.clone().made();
             made.time = time.max(*other_time);
@@ -193,7 +203,10 @@ impl Interval {
         self.state.order += 1;
         let place = (time, self.state.order);
         let side = &mut self.state.sides[port];
-        side.ids.insert(item.id);
+        side.len += 1;
+        if item.edge != 0 {
+            side.ids.insert(item.id);
+        }
         let kept = side.kept.entry(key.clone()).or_default();
         kept.insert(place, item);
         self.places.insert(place, (port, key));
@@ -213,6 +226,7 @@ impl Interval {
                 continue;
             };
             if let Some(gone) = kept.remove(&place) {
+                side.len -= 1;
                 side.ids.remove(&gone.id);
             }
             if kept.is_empty() {
@@ -239,6 +253,10 @@ impl Operator for Interval {
         self.clock.follow(upstream)
     }
 
+    fn beat_of(&self, port: usize) -> Option<Beat> {
+        self.clock.beat_of(port)
+    }
+
     fn lead(&mut self) {
         self.leads = true;
     }
@@ -247,7 +265,8 @@ impl Operator for Interval {
         if port < 2 {
             return self.pair(port, item, out);
         }
-        if self.state.watermark.receive(&self.clock, port, &item) {
+        let wall = out.wall(item.ingest);
+        if self.state.watermark.receive(&self.clock, port, &item, wall) {
             self.advanced(item.ingest, out);
         }
     }
@@ -266,10 +285,16 @@ impl Operator for Interval {
         }
     }
 
+    fn on_end(&mut self, _now: i64, _out: &mut Out) {
+        self.state.watermark = Watermark::default();
+        self.state.sides = Default::default();
+        self.places.clear();
+    }
+
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         vec![
-            ("left", self.state.sides[0].ids.len() as u64),
-            ("right", self.state.sides[1].ids.len() as u64),
+            ("left", self.state.sides[0].len as u64),
+            ("right", self.state.sides[1].len as u64),
             ("late", self.state.late),
             ("ahead", self.state.ahead),
             ("duplicates", self.state.duplicates),

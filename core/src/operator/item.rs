@@ -174,17 +174,24 @@ impl Item {
                 .iter()
                 .all(|range| add_range(&mut this.lineage.parents, *range))
         };
-        this.taints = taint::join(this.taints, other.taints);
         if !whole {
             this.taints = taint::join(this.taints, LINEAGE_TRUNCATED);
         }
+        self.inherit(other);
+    }
+
+    /// Like `also`, but without the parents.
+    pub(super) fn inherit(&mut self, other: &Self) {
+        let this = &mut *self.0;
+        this.taints = taint::join(this.taints, other.taints);
         for label in &other.labels {
             if !this.labels.contains(label) {
                 this.labels.push(label.clone());
             }
         }
         this.lineage.sampled |= other.lineage.sampled;
-        this.lineage.mixed |= other.lineage.mixed || !other.lineage.of_one_trace(&this.lineage);
+        this.lineage.mixed =
+            this.lineage.mixed || other.lineage.mixed || !other.lineage.of_one_trace(&this.lineage);
     }
 
     /// Add taints.

@@ -25,6 +25,9 @@ struct LatestSettings {
     /// Whether to combine only items with the same partition key.
     #[serde(default)]
     keyed: bool,
+    /// Whether an item of another input that has no key counts for all keys that have none of their own.
+    #[serde(default)]
+    shared: bool,
     /// The key as an expression, one for each input.
     #[serde(default)]
     by: Vec<Config>,
@@ -40,6 +43,7 @@ struct Latest {
     by: Keys,
     inputs: usize,
     keyed: bool,
+    shared: bool,
     /// The latest item of each input, by key.
     known: Keyed<Vec<Option<Item>>>,
 }
@@ -48,6 +52,7 @@ pub(super) fn latest(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let LatestSettings {
         inputs,
         keyed,
+        shared,
         by,
         keys_max,
     } = config(with)?;
@@ -63,6 +68,7 @@ pub(super) fn latest(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         by,
         inputs,
         keyed,
+        shared,
         known: Keyed::new(keys_max),
     }))
 }
@@ -81,6 +87,28 @@ fn combine<'a>(main: &Item, parts: impl Iterator<Item = Option<&'a Item>>) -> It
     item
 }
 
+impl Latest {
+    /// Emit the result of a key that `cause` has changed, if each input has a value for it.
+    fn emit(&mut self, key: &Key, cause: &Item, out: &mut Out) {
+        let common = self.known.get(&None).filter(|_| self.shared);
+        let side = |port: usize| {
+            let own = self.known.get(key)?.state[port].as_ref();
+            own.or_else(|| common.filter(|_| port > 0)?.state[port].as_ref())
+        };
+        if (0..self.inputs).any(|port| side(port).is_none()) {
+            return;
+        }
+        let mut made = combine(cause, (0..self.inputs).map(side));
+        if self.keyed {
+            made.key.clone_from(key);
+        }
+        if let Some(entry) = self.known.get_mut(key) {
+            made.mark(std::mem::take(&mut entry.mark));
+        }
+        out.emit(made);
+    }
+}
+
 impl Operator for Latest {
     fn ports(&self) -> &'static [&'static str] {
         &SIDES[..self.inputs]
@@ -91,17 +119,19 @@ impl Operator for Latest {
             return out.fail(fault);
         }
         let key = if self.keyed { item.key.clone() } else { None };
-        let entry = self.known.touch(&key);
-        let sides = &mut entry.state;
+        let sides = &mut self.known.touch(&key).state;
         sides.resize(self.inputs, None);
         sides[port] = Some(item.clone());
         // Another input changes in the same turn. A result now would contain only half of the change.
-        if out.more_on_other_ports() || sides.iter().any(Option::is_none) {
+        if out.more_on_other_ports() {
             return;
         }
-        let mut made = combine(&item, sides.iter().map(Option::as_ref));
-        made.mark(std::mem::take(&mut entry.mark));
-        out.emit(made);
+        self.emit(&key, &item, out);
+        if self.shared && key.is_none() && port > 0 {
+            let without = self.known.iter().filter(|(_, at)| at.state[port].is_none());
+            let keys: Vec<Key> = without.map(|(key, _)| key.clone()).collect();
+            keys.iter().for_each(|key| self.emit(key, &item, out));
+        }
     }
 
     fn on_chunk(&mut self, port: usize, mut chunk: Chunk, out: &mut Out) -> Ran {
@@ -164,6 +194,9 @@ struct LookupSettings {
     waiting_max: usize,
     #[serde(default)]
     keyed: bool,
+    /// Whether an item of another input that has no key counts for all keys that have none of their own.
+    #[serde(default)]
+    shared: bool,
     /// The key as an expression, one for each input.
     #[serde(default)]
     by: Vec<Config>,
@@ -237,7 +270,11 @@ impl Lookup {
     }
 
     fn left(&mut self, item: Item, out: &mut Out) {
-        let key = self.key(&item);
+        let mut key = self.key(&item);
+        let right = &self.state.right;
+        if self.settings.shared && right.get(&key).is_none() && !right.has_lost(&key) {
+            key = None;
+        }
         if self.state.right.get(&key).is_some() {
             let entry = self.state.right.touch(&key);
             self.state.mark |= std::mem::take(&mut entry.mark);
@@ -274,7 +311,7 @@ impl Lookup {
         let key = self.key(item);
         self.state.right.touch(&key).state = Some(item.clone());
         for left in std::mem::take(&mut self.state.waiting) {
-            if self.key(&left) == key {
+            if self.key(&left) == key || (self.settings.shared && key.is_none()) {
                 out.release(&left);
                 self.emit(&left, Some(item), out);
             } else {
@@ -341,6 +378,10 @@ impl Operator for Lookup {
         while self.deadline().is_some_and(|due| due <= now) {
             self.give_up(DropReason::Expired, out);
         }
+    }
+
+    fn on_end(&mut self, _now: i64, out: &mut Out) {
+        self.on_time(i64::MAX, out);
     }
 
     fn resume(&mut self, now: i64) {

@@ -1,6 +1,6 @@
-//! A state for each partition key, for a bounded number of keys.
+//! A state for each partition key, for any number of keys unless the user sets a maximum.
 //!
-//! If there is no room for a new key, the state of the key that was silent for the longest time is evicted. If an
+//! If there is then no room for a new key, the state of the key that was silent for the longest time is evicted. If an
 //! evicted key returns, it starts with a new state, and its next result is tainted.
 
 use std::collections::{HashMap, VecDeque};
@@ -12,16 +12,17 @@ use super::BuildError;
 use crate::event::mix;
 use crate::registry::DELIVERY_DROPPED;
 
-/// Default for the maximum number of partition keys.
-const KEYS_DEFAULT: usize = 65_536;
+/// Maximum number of keys of which it is remembered that they have lost something.
+const LOST_MAX: usize = 65_536;
 /// Stands for no entry.
 const NONE: usize = usize::MAX;
 
 /// A partition key. None stands for items without one.
 pub(super) type Key = Option<Arc<str>>;
 
+/// The default for the maximum number of keys: none, because a limit would change results.
 pub(super) fn keys_default() -> usize {
-    KEYS_DEFAULT
+    usize::MAX
 }
 
 /// The entry of one key.
@@ -68,7 +69,7 @@ impl Lost {
         self.count += 1;
         self.known.insert(hash, self.count);
         self.order.push_back((hash, self.count));
-        while self.order.len() > max {
+        while self.order.len() > max.min(LOST_MAX) {
             if let Some((oldest, number)) = self.order.pop_front()
                 && self.known.get(&oldest) == Some(&number)
             {
@@ -203,13 +204,11 @@ impl<S> Keyed<S> {
         }
     }
 
-    /// Remove the key that was silent for the longest time, if `over` returns true for its state.
-    pub(super) fn expire(&mut self, over: impl Fn(&S) -> bool) -> bool {
-        let Some(entry) = self.entries.get(self.oldest) else {
-            return false;
-        };
-        let key = over(&entry.state).then(|| entry.key.clone());
-        key.and_then(|key| self.take(&key)).is_some()
+    /// Remove and return the key that was silent for the longest time, if `over` returns true for its state.
+    pub(super) fn expire(&mut self, over: impl Fn(&S) -> bool) -> Option<(Key, S)> {
+        let entry = self.entries.get(self.oldest)?;
+        let key = over(&entry.state).then(|| entry.key.clone())?;
+        self.take(&key).map(|entry| (key, entry.state))
     }
 
     /// Iterate over all states, beginning with the key that was silent for the longest time.

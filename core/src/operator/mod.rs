@@ -15,7 +15,6 @@ mod ahead;
 mod await_ack;
 mod capacitor;
 pub mod chunk;
-mod coalesce;
 mod compute;
 mod distinct;
 mod fan_in;
@@ -28,6 +27,7 @@ pub mod item;
 mod join;
 mod keyed;
 mod literal;
+pub(crate) mod lookout;
 mod mark;
 mod next_epoch;
 mod order;
@@ -44,6 +44,7 @@ mod take;
 pub mod tick;
 mod trail;
 mod upstream;
+mod user_state;
 mod watchdog;
 pub mod watermark;
 mod window;
@@ -56,6 +57,7 @@ pub use probe::Probe;
 pub(crate) use scatter::NUMBERED;
 pub use trail::Trail;
 pub use upstream::Upstream;
+pub(crate) use upstream::{is_prompt, may_drop};
 
 /// The configuration or the saved state of an operator is invalid. The message names the field.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,6 +94,12 @@ pub trait Operator: Send {
     /// Call `Out::watermark` whenever the watermark advances, because a later stage wants it.
     fn lead(&mut self) {}
 
+    /// Return how often the operator wants to hear how far the sources of a port have come, if their items do not
+    /// reach it. That arrives on the port `PROGRESS`. None: never.
+    fn beat_of(&self, _port: usize) -> Option<watermark::Beat> {
+        None
+    }
+
     /// Process one item.
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out);
 
@@ -127,6 +135,9 @@ pub trait Operator: Send {
 
     /// Emit what waits for further items, because the network drains.
     fn on_drain(&mut self, _out: &mut Out) {}
+
+    /// Emit what waits for time or for further items, because the input has ended. Event time then starts again.
+    fn on_end(&mut self, _now: i64, _out: &mut Out) {}
 
     /// Whether results will still come without another item. A network that drains waits for them.
     fn busy(&self) -> bool {
@@ -212,6 +223,8 @@ pub struct Out {
 pub(crate) const MAIN: usize = usize::MAX;
 /// The output by which a watermark leaves a stage, and the port by which it enters a later one.
 pub(crate) const WATERMARK: usize = usize::MAX - 1;
+/// The port by which a stage hears how far a source has come; see `lookout.rs`.
+pub(crate) const PROGRESS: usize = usize::MAX - 2;
 
 /// What happened to an item that entered by an edge.
 #[derive(Clone, Copy, Debug)]
@@ -334,7 +347,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
     match kind {
         "await_ack" => await_ack::build(with),
         "capacitor" => capacitor::build(with),
-        "coalesce" => coalesce::build(with),
+        "coalesce" => pace::coalesce(with),
         "distinct" => distinct::build(with),
         "fan_in" => fan_in::build(with),
         "inbox" => inbox::build(with),
@@ -348,7 +361,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "template" => crate::template::build(with),
         "tick" => tick::build(with),
         "watchdog" => watchdog::build(with),
-        "carry" => Ok(hysteresis::carry()),
+        "carry" => Ok(user_state::carry()),
         "debounce" => pace::debounce(with),
         "dedupe" => order::dedupe(with),
         "filter" => compute::filter(with),
@@ -356,6 +369,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "interval_join" => interval::build(with),
         "join_latest" => join::latest(with),
         "key" => compute::key(with),
+        "key_results" => Ok(user_state::key_results()),
         "lookup_join" => join::lookup(with),
         "map" => compute::map(with),
         "mark" => mark::build(with),
@@ -364,11 +378,14 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "resequence" => order::resequence(with),
         "rolling" => compute::rolling(with),
         "sample" => pace::sample(with),
+        "silent_for" => pace::silent_for(with),
         "start_with" => take::start_with(with),
         "throttle" => pace::throttle(with),
         "window_count" => window::count(with),
         "window_session" => window::session(with),
         "window_time" => window::time(with),
+        "with_key" => Ok(user_state::with_key()),
+        "with_time" => user_state::with_time(with),
         _ => Err(BuildError(format!("unknown operator {kind}"))),
     }
 }

@@ -231,6 +231,13 @@ impl Resequence {
 }
 
 impl Operator for Resequence {
+    fn on_end(&mut self, _now: i64, out: &mut Out) {
+        for source in self.sources.values_mut() {
+            self.held -= source.flush(out);
+        }
+        self.came.clear();
+    }
+
     fn sides(&self) -> &'static [&'static str] {
         &["late"]
     }

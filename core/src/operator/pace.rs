@@ -1,11 +1,15 @@
-//! `debounce`, `throttle` and `sample`: limit how many items pass in a time span. They use the steady time in the
-//! items.
+//! `debounce`, `sample`, `coalesce`, `silent_for` and `throttle`: act on the steady time in the items, separately for
+//! each partition key. A key has a state only while it waits.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::keyed::{Keyed, keys_default};
 use super::{BuildError, Item, Operator, Out, config, load, save};
-use crate::registry::{DELIVERY_SAMPLED, DropReason};
+use crate::registry::{DELIVERY_COALESCED, DELIVERY_SAMPLED, DropReason};
+
+/// For so many silent keys, `throttle` remembers that their next item follows dropped ones.
+const OWED_MAX: usize = 4096;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -20,11 +24,15 @@ fn every(with: &Config) -> Result<i64, BuildError> {
     }
 }
 
-/// Holds the newest item until its time has come, or until a pulse arrives.
+/// When the newest item of a key is emitted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum When {
-    /// After this time without another item.
+    /// After this time without another item (`debounce`).
     Quiet(i64),
+    /// The same, but as a report of the silence. The items count as delivered (`silent_for`).
+    Silent(i64),
+    /// This long after the first item that it replaces (`coalesce`).
+    Span(i64),
     /// At every multiple of this time (`sample`).
     Beat(i64),
     /// When an item arrives on the second port.
@@ -32,25 +40,35 @@ enum When {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct State {
-    held: Option<Item>,
+struct Held {
+    item: Option<Item>,
     due: i64,
-    /// Taints for items that were lost since the last result.
+    /// Taints for the items that it has replaced.
     lost: u64,
 }
 
+/// Holds the newest item of each key until its time has come.
 struct Hold {
     when: When,
-    state: State,
+    /// Sorted by `due`.
+    keys: Keyed<Held>,
 }
 
 fn hold(when: When) -> Box<dyn Operator> {
-    let state = State::default();
-    Box::new(Hold { when, state })
+    let keys = Keyed::new(keys_default());
+    Box::new(Hold { when, keys })
 }
 
 pub(super) fn debounce(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     Ok(hold(When::Quiet(every(with)?)))
+}
+
+pub(super) fn silent_for(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
+    Ok(hold(When::Silent(every(with)?)))
+}
+
+pub(super) fn coalesce(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
+    Ok(hold(When::Span(every(with)?)))
 }
 
 pub(super) fn sample(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
@@ -61,10 +79,19 @@ pub(super) fn sample(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 }
 
 impl Hold {
-    fn emit(&mut self, out: &mut Out) {
-        if let Some(mut item) = self.state.held.take() {
-            out.release(&item);
-            item.mark(std::mem::take(&mut self.state.lost));
+    /// Emit the items that are due at `until`.
+    fn emit(&mut self, until: i64, now: i64, out: &mut Out) {
+        while let Some((_, held)) = self.keys.expire(|held| held.due <= until) {
+            let Some(mut item) = held.item else {
+                continue;
+            };
+            if let When::Silent(_) = self.when {
+                item.time = out.wall(held.due);
+            } else {
+                out.release(&item);
+            }
+            item.ingest = item.ingest.max(held.due.min(now));
+            item.mark(held.lost);
             out.emit(item);
         }
     }
@@ -80,27 +107,42 @@ impl Operator for Hold {
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
-        // An item that arrives at the due time or later must not replace the item that was due.
-        if self.deadline().is_some_and(|due| due <= item.ingest) {
-            self.emit(out);
-        }
+        let now = item.ingest;
         if port == 1 {
-            return self.emit(out);
+            return self.emit(i64::MAX, now, out);
         }
-        let fresh = self.state.held.is_none();
-        if let Some(old) = self.state.held.take() {
-            out.drop_held(DropReason::Sampled, &old);
-            self.state.lost |= DELIVERY_SAMPLED | old.taints;
-        }
-        match self.when {
-            When::Quiet(ns) => self.state.due = item.ingest.saturating_add(ns),
-            When::Beat(ns) if fresh => {
-                self.state.due = (item.ingest.div_euclid(ns) + 1).saturating_mul(ns);
+        // An item that arrives at the due time or later must not replace the item that was due.
+        self.emit(now, now, out);
+        let known = self.keys.get_mut(&item.key);
+        let held = match (self.when, known) {
+            (When::Span(_) | When::Beat(_) | When::Pulse, Some(entry)) => &mut entry.state,
+            (when, _) => {
+                let held = &mut self.keys.touch(&item.key).state;
+                held.due = match when {
+                    When::Quiet(ns) | When::Silent(ns) | When::Span(ns) => now.saturating_add(ns),
+                    When::Beat(ns) => (now.div_euclid(ns) + 1).saturating_mul(ns),
+                    When::Pulse => i64::MAX,
+                };
+                held
             }
-            _ => {}
+        };
+        match (self.when, held.item.take()) {
+            (When::Silent(_), _) => {
+                held.item = Some(item.made());
+                return;
+            }
+            (When::Span(_), Some(old)) => {
+                out.drop_held(DropReason::Coalesced, &old);
+                held.lost |= DELIVERY_COALESCED;
+            }
+            (_, Some(old)) => {
+                out.drop_held(DropReason::Sampled, &old);
+                held.lost |= DELIVERY_SAMPLED | old.taints;
+            }
+            (_, None) => {}
         }
         out.hold(&item);
-        self.state.held = Some(item);
+        held.item = Some(item);
     }
 
     fn timed(&self) -> bool {
@@ -108,72 +150,95 @@ impl Operator for Hold {
     }
 
     fn deadline(&self) -> Option<i64> {
-        let timed = self.when != When::Pulse && self.state.held.is_some();
-        timed.then_some(self.state.due)
+        self.keys.iter().next().map(|(_, entry)| entry.state.due)
     }
 
-    fn on_time(&mut self, _now: i64, out: &mut Out) {
-        self.emit(out);
+    fn on_time(&mut self, now: i64, out: &mut Out) {
+        self.emit(now, now, out);
+    }
+
+    fn on_end(&mut self, now: i64, out: &mut Out) {
+        if !matches!(self.when, When::Silent(_) | When::Pulse) {
+            self.emit(i64::MAX, now, out);
+        }
     }
 
     fn resume(&mut self, now: i64) {
-        if let When::Quiet(ns) | When::Beat(ns) = self.when {
-            self.state.due = self.state.due.min(now.saturating_add(ns));
+        if let When::Quiet(ns) | When::Silent(ns) | When::Span(ns) | When::Beat(ns) = self.when {
+            for entry in self.keys.iter_mut() {
+                entry.state.due = entry.state.due.min(now.saturating_add(ns));
+            }
         }
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
-        vec![("held", u64::from(self.state.held.is_some()))]
+        vec![("held", self.keys.len() as u64)]
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.state)
+        save(&self.keys)
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.state = load(state)?;
-        Ok(())
+        self.keys.replace(load(state)?)
     }
 }
 
-/// Passes the first item, and then drops items for a fixed time.
+#[derive(Default, Serialize, Deserialize)]
+struct Closed {
+    until: i64,
+    has_dropped: bool,
+}
+
+/// Passes the first item of a key, and then drops its items for a fixed time.
 struct Throttle {
     ns: i64,
-    next: i64,
-    lost: u64,
+    /// Sorted by `until`.
+    closed: Keyed<Closed>,
+    /// Keys that are open again, and whose next item follows dropped ones.
+    owed: Keyed<()>,
 }
 
 pub(super) fn throttle(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
-    let ns = every(with)?;
     Ok(Box::new(Throttle {
-        ns,
-        next: i64::MIN,
-        lost: 0,
+        ns: every(with)?,
+        closed: Keyed::new(keys_default()),
+        owed: Keyed::new(OWED_MAX),
     }))
 }
 
 impl Operator for Throttle {
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
-        if item.ingest < self.next {
-            self.lost |= DELIVERY_SAMPLED;
-            out.drop(DropReason::Sampled, &item);
-            return;
+        let now = item.ingest;
+        while let Some((key, closed)) = self.closed.expire(|closed| closed.until <= now) {
+            if closed.has_dropped {
+                self.owed.touch(&key);
+            }
         }
-        self.next = item.ingest.saturating_add(self.ns);
-        item.mark(std::mem::take(&mut self.lost));
+        if let Some(entry) = self.closed.get_mut(&item.key) {
+            entry.state.has_dropped = true;
+            return out.drop(DropReason::Sampled, &item);
+        }
+        self.closed.touch(&item.key).state.until = now.saturating_add(self.ns);
+        if self.owed.take(&item.key).is_some() {
+            item.mark(DELIVERY_SAMPLED);
+        }
         out.emit(item);
     }
 
     fn resume(&mut self, now: i64) {
-        self.next = self.next.min(now.saturating_add(self.ns));
+        for entry in self.closed.iter_mut() {
+            entry.state.until = entry.state.until.min(now.saturating_add(self.ns));
+        }
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&(self.next, self.lost))
+        save(&(&self.closed, &self.owed))
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        (self.next, self.lost) = load(state)?;
-        Ok(())
+        let (closed, owed) = load(state)?;
+        self.closed.replace(closed)?;
+        self.owed.replace(owed)
     }
 }

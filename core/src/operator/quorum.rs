@@ -12,13 +12,16 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
-use super::keyed::{Key, Keyed, keys_default};
+use super::keyed::{Key, Keyed};
 use super::scatter::{NUMBERED, WAYS_MAX};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::registry::{DELIVERY_DROPPED, DropReason};
 use crate::value::Value;
 
 const TIMEOUT: usize = 0;
+
+/// Maximum number of proposals that wait for votes.
+const PROPOSALS_MAX: usize = 65_536;
 
 #[derive(Clone, Copy, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
@@ -67,7 +70,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     }
     Ok(Box::new(Quorum {
         settings,
-        proposals: Keyed::new(keys_default()),
+        proposals: Keyed::new(PROPOSALS_MAX),
         ends: BTreeSet::new(),
     }))
 }

@@ -1,9 +1,10 @@
-//! `take`: passes the first values, or the values until another route has an event. `start_with`: emits values before
+//! `take`: passes the first values of each key, or the values until another route has an event. `start_with`: emits values before
 //! the first.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::keyed::{Keyed, keys_default};
 use super::literal::Literal;
 use super::{BuildError, Item, Operator, Out, Record, config, load, save};
 
@@ -22,6 +23,8 @@ struct TakeSettings {
 struct Take {
     count: Option<u64>,
     state: Taken,
+    /// With a count: how many values of each key have passed.
+    keys: Keyed<u64>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -34,12 +37,28 @@ struct Taken {
 pub(super) fn take(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let TakeSettings { count } = config(with)?;
     let state = Taken::default();
-    Ok(Box::new(Take { count, state }))
+    let keys = Keyed::new(keys_default());
+    Ok(Box::new(Take { count, state, keys }))
 }
 
 impl Take {
+    /// Whether no value of the keys so far can pass any more.
     fn ended(&self) -> bool {
-        self.state.over || self.count.is_some_and(|count| self.state.passed >= count)
+        let all = |count: u64| count.saturating_mul(self.keys.len().max(1) as u64);
+        self.state.over
+            || self
+                .count
+                .is_some_and(|count| self.state.passed >= all(count))
+    }
+
+    fn admits(&mut self, item: &Item) -> bool {
+        let Some(count) = self.count else {
+            return true;
+        };
+        let passed = &mut self.keys.touch(&item.key).state;
+        let admits = *passed < count;
+        *passed += u64::from(admits);
+        admits
     }
 }
 
@@ -51,7 +70,7 @@ impl Operator for Take {
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
         if port == UNTIL {
             self.state.over = true;
-        } else if !self.ended() {
+        } else if !self.state.over && self.admits(&item) {
             self.state.passed += 1;
             out.emit(item);
         }
@@ -65,12 +84,13 @@ impl Operator for Take {
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.state)
+        save(&(&self.state, &self.keys))
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.state = load(state)?;
-        Ok(())
+        let (taken, keys) = load(state)?;
+        self.state = taken;
+        self.keys.replace(keys)
     }
 }
 

@@ -171,18 +171,6 @@ impl Trail {
         chunk.common = chunk.common.clone().made();
     }
 
-    /// Make `item` a result of consecutive events from `oldest` to itself. They must have different traces and no
-    /// taints.
-    pub(super) fn stamp_span(oldest: &Item, item: &mut Item) {
-        item.edge = 0;
-        item.lineage.parents = vec![ParentRange {
-            last: item.id.seq,
-            ..oldest.id.range()
-        }];
-        item.lineage.causality = item.id;
-        item.lineage.mixed = true;
-    }
-
     /// Make `item` a result of all items of the trail.
     pub fn stamp(&self, item: &mut Item) {
         let (Some(first), Some(last)) = (self.crumbs.front(), self.crumbs.back()) else {

@@ -21,6 +21,7 @@ const PROMPT: &[&str] = &[
     "start_with",
     "take",
     "throttle",
+    "with_key",
 ];
 
 /// Where the items on the first port of a stage come from.
@@ -42,8 +43,9 @@ impl Upstream {
     #[must_use]
     pub(crate) fn through(self, stage: usize, kind: &str, with: &Config) -> Self {
         match (kind, self) {
-            ("interval_join", _) => Self::Watermark(stage),
-            ("window_time" | "window_session", _) => Self::Results,
+            ("interval_join" | "window_time" | "window_session" | "key_results", _) => {
+                Self::Watermark(stage)
+            }
             ("join_latest" | "switch", _) => Self::Mixed,
             // The watermark would overtake the items, or be about other times.
             (_, Self::Watermark(_)) if !is_prompt(kind, with) => Self::Results,
@@ -52,16 +54,27 @@ impl Upstream {
     }
 }
 
+/// Return how each function of a stage is called, followed by its name.
+fn functions(with: &Config) -> impl Iterator<Item = &str> {
+    let functions = with["functions"].as_array().into_iter().flatten();
+    functions.filter_map(Config::as_str)
+}
+
 /// Whether a stage passes an item on at once or never, and leaves its time as it is.
-fn is_prompt(kind: &str, with: &Config) -> bool {
+pub(crate) fn is_prompt(kind: &str, with: &Config) -> bool {
     match kind {
-        "foreign" => {
-            let functions = with["functions"].as_array().into_iter().flatten();
-            let mut names = functions.filter_map(Config::as_str);
-            !names.any(|name| name.starts_with("time "))
-        }
+        "foreign" => !functions(with).any(|name| name.starts_with("time ")),
         "lookup_join" => with["missing"] != "wait",
         "window_count" => with["trigger"] != true,
         _ => PROMPT.contains(&kind),
+    }
+}
+
+/// Whether such a stage drops items without failing.
+pub(crate) fn may_drop(kind: &str, with: &Config) -> bool {
+    let drops = |name: &str| name.starts_with("filter ") || name.starts_with("flat_map ");
+    match kind {
+        "foreign" => functions(with).any(drops),
+        _ => !["carry", "key", "map", "mark", "rolling", "with_key"].contains(&kind),
     }
 }

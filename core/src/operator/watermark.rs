@@ -6,25 +6,39 @@
 //! same route, the older one may be its previous run. It then no longer holds the watermark back, until it sends
 //! another item.
 //!
+//! A source that is silent for `idle` no longer holds the watermark back. Without that setting it is `IDLE_DEFAULT`,
+//! and only the time counts in which other sources send: after an outage, all inputs have time to catch up.
+//!
 //! Behind a join or a window, the sources are different: see `upstream.rs`.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
 
 use serde::{Deserialize, Serialize};
 
 use super::ahead::{Ahead, Fits};
 use super::set_back::TimeOfDay;
-use super::{BuildError, Item, Upstream, WATERMARK};
+use super::{BuildError, Item, PROGRESS, Upstream, WATERMARK};
 use crate::event::{EventId, NAMELESS, Tag};
 use crate::expr::{Expr, Fault};
 use crate::value::Value;
 
 /// Maximum number of tracked sources. Beyond that, the one that was silent for the longest time is removed.
-const SOURCES_MAX: usize = 1024;
+const SOURCES_MAX: usize = 65_536;
+/// Beyond this number it is removed if it no longer holds the watermark back, or may be an earlier run of another.
+const SOURCES_KEPT: usize = 1024;
+/// With more sources than this, the slowest is found with a heap.
+const SOURCES_FEW: usize = 16;
 /// Not since this graph was created. Steady times are not part of a checkpoint, because a new run has another clock.
 const NEVER: i64 = i64::MIN;
 /// An input of a join that is behind by more than this, and silent, is not waited for. In ns of event time.
 const LAG_MAX: i64 = 60_000_000_000;
+/// See the top of the file, ns.
+const IDLE_DEFAULT: i64 = 300_000_000_000;
+/// A time in which no source sends counts towards `IDLE_DEFAULT` with at most this, ns.
+const PAUSE_MAX: i64 = 60_000_000_000;
+/// The step of a `Beat` for an operator that may act at any time, ns.
+const STEP_DEFAULT: i64 = 1_000_000_000;
 /// The one source of all results of an earlier stage.
 const RESULTS: EventId = stand_in(0);
 /// The source of the watermark that an earlier stage passes on.
@@ -45,6 +59,32 @@ const STAGE: Tag = [u8::MAX; 8];
 
 fn never() -> i64 {
     NEVER
+}
+
+/// The times at which an operator may have something to do: `offset` plus the multiples of `step`, ns.
+#[derive(Clone, Copy, Debug)]
+pub struct Beat {
+    step: i64,
+    offset: i64,
+}
+
+impl Beat {
+    /// Return the beat of an operator that acts at these times.
+    pub(super) fn exactly(step: i64, offset: i64) -> Self {
+        Self { step, offset }
+    }
+
+    /// Return a beat for an operator that may act at any time, and combines items up to `span` ns apart.
+    pub(super) fn within(span: i64) -> Self {
+        Self::exactly(span.clamp(1, STEP_DEFAULT), 0)
+    }
+
+    /// Return the latest of these times that is not after `time`, and the last ns before the next one.
+    pub(super) fn around(self, time: i64) -> (i64, i64) {
+        let over = time.saturating_sub(self.offset).rem_euclid(self.step);
+        let first = time.saturating_sub(over);
+        (first, first.saturating_add(self.step - 1))
+    }
 }
 
 /// The settings of an operator for event time.
@@ -120,9 +160,17 @@ pub struct Watermark {
     /// The minimum time of the active sources.
     #[serde(skip)]
     least: i64,
+    /// The active sources by a time that they had, if there are many and none is doubted.
+    #[serde(skip)]
+    slowest: BinaryHeap<Reverse<(i64, Source)>>,
     /// Until when `least` is valid if no item arrives, on the steady clock.
     #[serde(skip, default = "never")]
     until: i64,
+    /// When the first and the last item of any source arrived, on the steady clock.
+    #[serde(skip, default = "never")]
+    began: i64,
+    #[serde(skip, default = "never")]
+    heard: i64,
     ahead: Ahead,
     day: TimeOfDay,
 }
@@ -133,7 +181,10 @@ impl Default for Watermark {
             at: None,
             sources: BTreeMap::new(),
             least: 0,
+            slowest: BinaryHeap::new(),
             until: NEVER,
+            began: NEVER,
+            heard: NEVER,
             ahead: Ahead::default(),
             day: TimeOfDay::default(),
         }
@@ -156,6 +207,8 @@ pub struct Clock {
     upstream: Upstream,
     /// With `Upstream::Mixed`: how far a silent route may be behind and still be waited for, ns.
     lag: i64,
+    /// The watermarks at which the operator may have something to do.
+    pub(super) beat: Beat,
 }
 
 impl Clock {
@@ -176,7 +229,21 @@ impl Clock {
     #[must_use]
     pub fn spanning(mut self, span: i64) -> Self {
         self.lag = span.min(LAG_MAX);
+        self.beat = Beat::within(span);
         self
+    }
+
+    /// See `Operator::beat_of`.
+    pub fn beat_of(&self, port: usize) -> Option<Beat> {
+        let has_sources = port < self.ports && (port > 0 || self.upstream == Upstream::Events);
+        let offset = self.beat.offset.saturating_add(self.behind());
+        let beat = Beat::exactly(self.beat.step, offset);
+        (has_sources && !self.watermark && self.time.is_none()).then_some(beat)
+    }
+
+    /// Return for how long a silent source holds the watermark back, ns.
+    fn patience(&self) -> i64 {
+        self.idle.unwrap_or(IDLE_DEFAULT)
     }
 
     /// See `Operator::follow`.
@@ -223,6 +290,7 @@ impl Clock {
             ports: 1,
             upstream: Upstream::Events,
             lag: LAG_MAX,
+            beat: Beat::within(STEP_DEFAULT),
         })
     }
 
@@ -272,6 +340,11 @@ impl Watermark {
         self.at
     }
 
+    /// Return the watermark as a figure for listings.
+    pub(super) fn gauge(&self) -> Option<(&'static str, u64)> {
+        Some(("watermark", u64::try_from(self.at?).ok()?))
+    }
+
     /// Return the time up to which windows are closed and no longer corrected. None if no window is closed.
     pub fn closed(&self, clock: &Clock) -> Option<i64> {
         self.at.map(|at| at.saturating_sub(clock.grace))
@@ -314,21 +387,22 @@ impl Watermark {
         now: i64,
         time: i64,
     ) -> bool {
+        self.discount_pause(clock, now);
         let key = (port, id.producer, id.route);
-        let idle = clock.idle.unwrap_or(i64::MAX);
-        let mut changed = true;
+        let idle = clock.patience();
+        // Whether the active sources may have changed, and whether the least of their times may have.
+        let (mut changed, mut was_slowest) = (true, false);
         match self.sources.get_mut(&key) {
             Some(source) if source.incarnation == id.incarnation => {
                 // Only the slowest source, or one that was ignored, can change the minimum.
                 let standing = std::mem::replace(&mut source.standing, Standing::Active);
-                changed = standing != Standing::Active
-                    || source.time <= self.least
-                    || source.seen.saturating_add(idle) <= now;
+                changed = standing != Standing::Active || source.seen.saturating_add(idle) <= now;
+                was_slowest = source.time <= self.least;
                 source.time = source.time.max(time);
                 source.seen = source.seen.max(now);
             }
             _ => {
-                self.make_room(&key);
+                self.make_room(&key, now.saturating_sub(idle));
                 let progress = Progress {
                     incarnation: id.incarnation,
                     time,
@@ -348,11 +422,62 @@ impl Watermark {
         if port == 0 && clock.upstream == Upstream::Mixed {
             changed |= self.overtake(id.route, time.saturating_sub(clock.lag));
         }
-        (changed || self.until <= now) && self.settle(clock, now)
+        if changed || self.until <= now || (was_slowest && self.slowest.is_empty()) {
+            return self.settle(clock, now);
+        }
+        was_slowest && self.follow_slowest(clock)
     }
 
-    /// Take a watermark from a route or from an earlier stage. Returns whether this one advanced.
-    pub fn receive(&mut self, clock: &Clock, port: usize, item: &Item) -> bool {
+    /// Find the least time of the active sources again. Returns whether the watermark advanced.
+    fn follow_slowest(&mut self, clock: &Clock) -> bool {
+        while let Some(mut first) = self.slowest.peek_mut() {
+            let Reverse((time, key)) = *first;
+            self.least = self.sources.get(&key).map_or(time, |source| source.time);
+            if self.least == time {
+                break;
+            }
+            *first = Reverse((self.least, key));
+        }
+        self.rise(clock)
+    }
+
+    /// Move the watermark behind `least`. Returns whether it advanced.
+    fn rise(&mut self, clock: &Clock) -> bool {
+        let next = Some(self.least.saturating_sub(clock.behind()));
+        let moved = next > self.at;
+        self.at = self.at.max(next);
+        moved
+    }
+
+    /// Return by how much the time since the last item exceeds what counts of it, ns.
+    fn pause(&self, clock: &Clock, now: i64) -> i64 {
+        if clock.idle.is_some() || self.heard == NEVER {
+            return 0;
+        }
+        now.saturating_sub(self.heard).saturating_sub(PAUSE_MAX)
+    }
+
+    fn discount_pause(&mut self, clock: &Clock, now: i64) {
+        let pause = self.pause(clock, now);
+        self.heard = self.heard.max(now);
+        if pause > 0 {
+            let seen = self.sources.values_mut().map(|source| &mut source.seen);
+            for time in seen.chain([&mut self.began]).filter(|time| **time != NEVER) {
+                *time = time.saturating_add(pause);
+            }
+            self.until = NEVER;
+        }
+    }
+
+    /// Take a watermark from a route or from an earlier stage, or the progress of a source. Returns whether this
+    /// watermark advanced. `wall` is the wall-clock time.
+    pub fn receive(&mut self, clock: &Clock, port: usize, item: &Item, wall: i64) -> bool {
+        if port == PROGRESS {
+            let admits = |max| self.ahead.admits(max, item.time, wall);
+            let port = item.logical as usize;
+            return clock.ahead_max.is_none_or(admits)
+                && self.advance(clock, port, &item.id, item.ingest, item.time);
+        }
         if port != WATERMARK {
             return self.advance(clock, port, &item.id, item.ingest, watermark_of(item));
         }
@@ -390,21 +515,32 @@ impl Watermark {
         })
     }
 
-    fn make_room(&mut self, key: &Source) {
+    /// A source that was last seen at `idle_since` or earlier is idle.
+    fn make_room(&mut self, key: &Source, idle_since: i64) {
         if key.1 == STAGE {
             // A loaded state may name producers instead. They would never advance again.
             self.sources
                 .retain(|other, _| other.0 != 0 || other.1 == STAGE);
         }
-        if self.sources.len() >= SOURCES_MAX && !self.sources.contains_key(key) {
+        if self.sources.len() >= SOURCES_KEPT && !self.sources.contains_key(key) {
+            let is_full = self.sources.len() >= SOURCES_MAX;
             let oldest = self.sources.iter().min_by_key(|(_, source)| source.seen);
+            let oldest = oldest.filter(|(_, source)| {
+                let is_idle = source.seen != NEVER && source.seen <= idle_since;
+                is_full || is_idle || source.standing != Standing::Active
+            });
             let oldest = oldest.map(|(key, _)| *key);
             oldest.map(|key| self.sources.remove(&key));
         }
     }
 
-    /// Whether further items of a source on the first port change nothing but its time.
-    pub fn is_steady(&self, clock: &Clock, id: &EventId) -> bool {
+    /// Whether the watermark depends on no more than one source.
+    pub(super) fn has_one_source(&self) -> bool {
+        self.sources.len() <= 1
+    }
+
+    /// Whether further items of a source on the first port, which arrive at `now`, change nothing but its time.
+    pub fn is_steady(&self, clock: &Clock, id: &EventId, now: i64) -> bool {
         let source = self.sources.get(&(0, id.producer, id.route));
         let known = source.is_some_and(|source| {
             source.incarnation == id.incarnation
@@ -413,6 +549,8 @@ impl Watermark {
         });
         let mut others = self.sources.iter().filter(|(key, _)| key.2 != id.route);
         known
+            && self.until > now
+            && self.pause(clock, now) <= 0
             && (clock.upstream != Upstream::Mixed
                 || others.all(|(_, other)| other.standing == Standing::LeftBehind))
     }
@@ -428,7 +566,7 @@ impl Watermark {
         mark: i64,
     ) -> Option<i64> {
         let own = (port, id.producer, id.route);
-        let idle = clock.idle.unwrap_or(i64::MAX);
+        let idle = clock.patience();
         let needed = mark.saturating_add(clock.behind());
         let mut others = self.sources.iter().filter(|(key, _)| **key != own);
         let held = others.any(|(key, other)| {
@@ -452,6 +590,9 @@ impl Watermark {
             .filter(|(_, source)| source.is_doubted());
         let over = doubted.map(|(key, _)| *key).filter(|key| self.is_over(key));
         let over: Vec<_> = over.collect();
+        let are_many =
+            self.sources.len() > SOURCES_FEW && !self.sources.values().any(Progress::is_doubted);
+        self.slowest.clear();
         for (key, source) in &mut self.sources {
             if port.replace(key.0) != Some(key.0) {
                 ports += 1;
@@ -459,23 +600,29 @@ impl Watermark {
             if source.seen == NEVER {
                 source.seen = now;
             }
-            let until = clock
-                .idle
-                .map_or(i64::MAX, |idle| source.seen.saturating_add(idle));
+            let until = source.seen.saturating_add(clock.patience());
             let ignored = source.standing == Standing::LeftBehind || over.contains(key);
-            if (clock.idle.is_none() || until > now) && !ignored {
+            if until > now && !ignored {
                 self.until = self.until.min(until);
                 least = Some(least.map_or(source.time, |least| least.min(source.time)));
+                if are_many {
+                    self.slowest.push(Reverse((source.time, *key)));
+                }
             }
+        }
+        if self.began == NEVER && ports > 0 {
+            self.began = now;
+        }
+        // An input that has not sent anything is idle, too.
+        let given_up = self.began.saturating_add(clock.patience());
+        let lacks_input = ports < clock.ports && now < given_up;
+        if lacks_input {
+            self.until = self.until.min(given_up);
+            self.slowest.clear();
         }
         let Some(least) = least else { return false };
         self.least = least;
-        let next = least.saturating_sub(clock.behind());
-        let moved = ports >= clock.ports && self.at.is_none_or(|at| next > at);
-        if moved {
-            self.at = Some(next);
-        }
-        moved
+        !lacks_input && self.rise(clock)
     }
 
     /// Return when a silent source may stop to hold the watermark back.

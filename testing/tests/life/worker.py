@@ -107,7 +107,7 @@ class Worker:
         return self._release.key_prefix + reading.kiln
 
     def _totals(self, graph: Graph) -> None:
-        totals = graph.pipe(self._readings).stateful_map(_add_up, dict[str, int]())
+        totals = graph.pipe(self._readings).scan(_add_up, dict[str, int](), with_result=True)
         if not self._release.totals_join:
             totals.into(results_of(TOTALS), name="totals")
             return

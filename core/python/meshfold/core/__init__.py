@@ -72,18 +72,23 @@ from meshfold.core.operators.expressions import (
     last,
     least,
     max_,
+    max_by,
     mean,
     min_,
+    min_by,
     quantile,
     std,
     sum_,
+    top,
     value,
 )
+from meshfold.core.operators.key_state import KeyState
 from meshfold.core.operators.operator import Operator
 from meshfold.core.operators.pipeline import Pipeline
 from meshfold.core.operators.stage import Port as Port
 from meshfold.core.operators.stage import Stage as Stage
 from meshfold.core.operators.value_stream import ValueStream as ValueStream
+from meshfold.core.operators.window_methods import WindowResult
 from meshfold.core.schema import Schema
 
 if TYPE_CHECKING:
@@ -126,6 +131,7 @@ __all__ = (
     "Graph",
     "History",
     "JoinInput",
+    "KeyState",
     "Layer",
     "LazyPayloadSource",
     "Link",
@@ -146,6 +152,7 @@ __all__ = (
     "SystemClock",
     "Taint",
     "Tracing",
+    "WindowResult",
     "WriteBinding",
     "count",
     "ema",
@@ -164,8 +171,10 @@ __all__ = (
     "least",
     "logical_routes",
     "max_",
+    "max_by",
     "mean",
     "min_",
+    "min_by",
     "parse_event_id",
     "quantile",
     "record",
@@ -175,6 +184,7 @@ __all__ = (
     "save_checkpoint",
     "std",
     "sum_",
+    "top",
     "transcript_of",
     "unescape_token",
     "value",

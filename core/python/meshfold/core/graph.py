@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
-from meshfold._native import OperatorInfo, find_event, now_ns, operators, wall_ns
+from meshfold._native import OperatorInfo, end_input, find_event, now_ns, operators, wall_ns
 from meshfold.core.access.access import Access
 from meshfold.core.access.sight import OwnerSight, PrincipalSight
-from meshfold.core.durations import Duration, EventDuration
+from meshfold.core.durations import Duration
 from meshfold.core.errors import WiringError
 from meshfold.core.flow.settings import FlowSettings
 from meshfold.core.kernel.kernel import Kernel
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from meshfold.core.model.lineage import Lineage
     from meshfold.core.model.policy import FlowPolicy
     from meshfold.core.model.route import Route
-    from meshfold.core.operators.expressions import Expr
     from meshfold.core.operators.operator import Operator
     from meshfold.core.payloads.payloads import Payloads
     from meshfold.core.ports import Clock
@@ -186,65 +185,23 @@ class Graph(Kernel):
 
         return connect(self, self._settings, source, sink, flow)
 
-    def window(self, source: Route[T], size: int | None = None, **options: Any) -> Pipeline[Any]:
-        """Collect the values of a route into windows. Takes the options of `Pipeline.window`.
+    def finish(self) -> None:
+        """Say that the input has ended, as after the last event of a history or of a test.
 
-        >>> operator = graph.window(celsius, 3, aggregate=mean()).into(mirror)
-        >>> numbers = graph.publish_many(celsius, [20.0, 21.0, 22.0, 23.0])
-        >>> graph.latest(mirror).value
-        22.0
-        """
-        return self.pipe(source).window(size, **options)
+        Open windows fire, timers on event time fire, and values that wait for time are emitted. Their results pass through all
+        later operators before those finish. Interval joins forget their values. States of `scan` and `process` stay. Event time
+        starts again with the next event, which may open a window that has fired.
 
-    def join_latest(
-        self,
-        left: Route[Any],
-        *others: Route[Any],
-        combine: Callable[..., Any] | Expr | None = None,
-        **options: Any,
-    ) -> Pipeline[Any]:
-        """Join the latest values of two or more routes, beginning with those that they have now. See `Pipeline.join_latest`.
-
-        >>> operator = graph.join_latest(celsius, fahrenheit, combine=lambda c, f: c * 1.8 + 32 - f).into(mirror)
-        >>> events = graph.publish(celsius, 100.0), graph.publish(fahrenheit, 210.0)
-        >>> graph.latest(mirror).value
-        2.0
-        """
-        return self.pipe(left, replay_latest=True).join_latest(*others, combine=combine, **options)
-
-    def lookup_join(
-        self,
-        left: Route[Any],
-        right: Route[Any],
-        combine: Callable[..., Any] | Expr | None = None,
-        **options: Any,
-    ) -> Pipeline[Any]:
-        """Join each value of `left` with the latest value of `right`. See `Pipeline.lookup_join`.
-
-        >>> operator = graph.lookup_join(celsius, offset, lambda value, offset: value + offset).into(mirror)
-        >>> events = graph.publish(offset, 0.5), graph.publish(celsius, 21.0)
-        >>> graph.latest(mirror).value
-        21.5
-        """
-        return self.pipe(left).lookup_join(right, combine, **options)
-
-    def interval_join(
-        self,
-        left: Route[Any],
-        right: Route[Any],
-        within: EventDuration,
-        combine: Callable[..., Any] | Expr | None = None,
-        **options: Any,
-    ) -> Pipeline[Any]:
-        """Join values of two routes whose event times are at most `within` apart. See `Pipeline.interval_join`.
-
-        >>> pairs = graph.interval_join(celsius, offset, "1us", max, unsafe_cross=True)
-        >>> operator = pairs.into(mirror)
-        >>> events = graph.publish(celsius, 21.0, time=5_000), graph.publish(offset, 0.5, time=5_500)
+        >>> operator = graph.pipe(celsius).window(width="1d", aggregate=mean()).into(mirror)
+        >>> numbers = graph.publish_many(celsius, [20.0, 22.0])
+        >>> graph.finish()
         >>> graph.latest(mirror).value
         21.0
+
+
+        :raises WiringError: inside an observer or a function of a pipeline
         """
-        return self.pipe(left).interval_join(right, within, combine, **options)
+        end_input(self)
 
     def capacitor(
         self,

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
-use super::Content;
+use super::content::Content;
 use crate::operator::keyed::{Entry, Keyed, keys_default};
 use crate::operator::{BuildError, Fold, Item, Operator, Out, Trail, config, load, save};
 use crate::value::Value;
@@ -36,7 +36,7 @@ struct Settings {
 struct Partition {
     first: u64,
     seen: i64,
-    /// The values of the window. An aggregate may store only its partial results instead.
+    /// The inputs of the content. A single aggregate of numbers has `fold` instead.
     values: VecDeque<Value>,
     fold: Fold,
     trail: Trail,
@@ -66,9 +66,9 @@ pub(in crate::operator) fn build(with: &Config) -> Result<Box<dyn Operator>, Bui
 impl Entry<Partition> {
     fn fire(&mut self, content: &Content, now: i64, out: &mut Out) {
         let partition = &self.state;
-        let value = match content {
-            Content::Values => Ok(Value::List(partition.values.iter().cloned().collect())),
-            Content::Aggregate(aggregate) => partition.fold.value(aggregate).map(Value::from),
+        let value = match content.only_number() {
+            Some(aggregate) => partition.fold.value(aggregate).map(Value::from),
+            None => content.over(partition.values.iter()),
         };
         let mut item = partition.last.clone();
         match value {
@@ -102,7 +102,7 @@ impl CountWindow {
     fn expire(&mut self, now: i64) {
         if let Some(idle) = self.settings.idle {
             let over = |partition: &Partition| partition.seen.saturating_add(idle) <= now;
-            while self.keys.expire(over) {}
+            while self.keys.expire(over).is_some() {}
         }
     }
 }
@@ -122,12 +122,9 @@ impl Operator for CountWindow {
         if port == 1 {
             return self.pulse(now, out);
         }
-        let number = match &self.content {
-            Content::Values => None,
-            Content::Aggregate(aggregate) => match aggregate.number(&item) {
-                Ok(number) => Some((aggregate, number)),
-                Err(fault) => return out.fail(fault),
-            },
+        let input = match self.content.input(&item) {
+            Ok(input) => input,
+            Err(fault) => return out.fail(fault),
         };
         let entry = self.keys.touch(&item.key);
         let partition = &mut entry.state;
@@ -137,11 +134,11 @@ impl Operator for CountWindow {
         }
         partition.seen = now;
         partition.trail.push(&item);
-        match number {
+        match self.content.only_number().zip(input.numeric()) {
             Some((by, number)) => partition.fold.push(by, number, self.settings.size),
-            None => partition.values.push_back(item.value.clone()),
+            None => partition.values.push_back(input),
         }
-        partition.last = item;
+        partition.last = item.with(Value::None);
         if partition.trail.len() > self.settings.size {
             partition.values.pop_front();
             partition.trail.pop();

@@ -7,18 +7,21 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::operator::BuildError;
+use crate::operator::watermark::Beat;
 
 /// Maximum number of windows that contain the same item.
 const OVERLAP_MAX: i64 = 10_000;
 /// Maximum length of calendar windows, in days, weeks, months, quarters or years.
 const COUNT_MAX: i32 = 1000;
+/// Midnight is at a multiple of this in all time zones, ns.
+const QUARTER_HOUR: i64 = 900_000_000_000;
 /// The date from which windows are counted.
 const EPOCH: Date = date(1970, 1, 1);
 
 /// The positions of an operator's windows.
 pub(super) enum Frame {
-    /// Windows of equal width, ns. They end at multiples of `slide`.
-    Even { width: i64, slide: i64 },
+    /// Windows of equal width, ns. They end `early` ns before the multiples of `slide`.
+    Even { width: i64, slide: i64, early: i64 },
     /// Windows of days, weeks, months or years in a time zone.
     Calendar(Calendar),
 }
@@ -41,30 +44,48 @@ impl Iterator for Ends {
     }
 }
 
+/// Return how far it is from a time up to a multiple of `slide`.
+fn up(time: i64, slide: i64) -> i64 {
+    match time.rem_euclid(slide) {
+        0 => 0,
+        over => slide - over,
+    }
+}
+
 impl Frame {
-    /// Create windows of `width` ns that end at multiples of `slide` ns.
-    pub(super) fn even(width: i64, slide: Option<i64>) -> Result<Self, BuildError> {
+    /// Create windows of `width` ns that end at multiples of `slide` ns. With `has_start`, they contain these
+    /// multiples at their start instead, and so end 1 ns earlier.
+    pub(super) fn even(
+        width: i64,
+        slide: Option<i64>,
+        has_start: bool,
+    ) -> Result<Self, BuildError> {
         let slide = slide.unwrap_or(width);
         if width <= 0 || slide <= 0 || width / slide > OVERLAP_MAX {
             return Err(BuildError(format!(
                 "width and slide must be above 0, and an item can be in at most {OVERLAP_MAX} windows"
             )));
         }
-        Ok(Self::Even { width, slide })
+        let early = has_start.into();
+        Ok(Self::Even {
+            width,
+            slide,
+            early,
+        })
     }
 
     /// Return the ends of the windows that contain a time.
     pub(super) fn ends(&self, time: i64) -> Ends {
         match self {
-            Self::Even { width, slide } => {
-                let over = time.rem_euclid(*slide);
-                let up = if over == 0 { 0 } else { slide - over };
-                Ends {
-                    next: time.checked_add(up),
-                    slide: *slide,
-                    until: time.saturating_add(*width),
-                }
-            }
+            Self::Even {
+                width,
+                slide,
+                early,
+            } => Ends {
+                next: time.checked_add(up(time.saturating_add(*early), *slide)),
+                slide: *slide,
+                until: time.saturating_add(*width),
+            },
             Self::Calendar(calendar) => {
                 let (_, end) = calendar.span(time);
                 let (next, until) = (Some(end), i64::MAX);
@@ -77,19 +98,41 @@ impl Frame {
     /// Whether every time is in a window.
     pub(super) fn is_gapless(&self) -> bool {
         match self {
-            Self::Even { width, slide } => slide <= width,
+            Self::Even { width, slide, .. } => slide <= width,
             Self::Calendar(_) => true,
         }
     }
 
-    /// Return a time t such that all times after t and up to `time` are only in windows that also contain `time`.
-    pub(super) fn stretch(&self, time: i64) -> i64 {
+    /// Return the last time that is in the same windows as `time`.
+    pub(super) fn slice(&self, time: i64) -> i64 {
         match self {
-            Self::Even { slide, .. } => {
-                let over = time.rem_euclid(*slide);
-                time.saturating_sub(if over == 0 { *slide } else { over })
+            Self::Even {
+                width,
+                slide,
+                early,
+            } => {
+                let shown = time.saturating_add(*early);
+                let to_end = up(shown, *slide);
+                let to_start = (to_end - width).rem_euclid(*slide);
+                time.saturating_add(to_end.min(to_start))
             }
-            Self::Calendar(calendar) => calendar.span(time).0,
+            Self::Calendar(calendar) => calendar.span(time).1,
+        }
+    }
+
+    /// Return a start or an end as results show it. Windows that contain their start are shown from there.
+    pub(super) fn shown(&self, time: i64) -> i64 {
+        match self {
+            Self::Even { early, .. } => time.saturating_add(*early),
+            Self::Calendar(_) => time.saturating_add(1),
+        }
+    }
+
+    /// Return the times at which windows may end.
+    pub(super) fn beat(&self) -> Beat {
+        match self {
+            Self::Even { slide, early, .. } => Beat::exactly(*slide, -early),
+            Self::Calendar(_) => Beat::exactly(QUARTER_HOUR, -1),
         }
     }
 

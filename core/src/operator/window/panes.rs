@@ -11,15 +11,17 @@ use std::collections::BTreeSet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::block::Part;
-use super::{Content, Firing, Kept, emit, take_back};
+use super::content::Content;
+use super::summary::Summary;
 use crate::event::Tag;
 use crate::operator::ahead::Fits;
 use crate::operator::chunk::{Chunk, Ran};
+use crate::operator::fold::Numbers;
 use crate::operator::keyed::{Key, Keyed};
-use crate::operator::watermark::{Clock, Watermark};
+use crate::operator::watermark::{Beat, Clock, Watermark};
 use crate::operator::{BuildError, Item, Operator, Out, Upstream, load, save};
 use crate::registry::DropReason;
+use crate::value::Value;
 
 /// Where an item belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,27 +35,28 @@ pub(super) enum Place {
 }
 
 /// A window that fires.
-pub(super) struct Pane<'a> {
+pub(super) struct Pane {
+    /// Its last time.
     pub(super) end: i64,
+    /// Its start and its end, as results show them.
+    pub(super) bounds: (i64, i64),
     /// How often it has fired before.
     pub(super) revision: u64,
-    /// Its single items, sorted by time.
-    pub(super) kept: Vec<&'a Kept>,
-    /// Its items that arrived as runs.
-    pub(super) rows: Vec<Part<'a>>,
+    pub(super) summary: Summary,
 }
 
 /// A result that is no longer valid.
 pub(super) struct Void {
     pub(super) end: i64,
+    pub(super) bounds: (i64, i64),
     /// The revision that retracts it.
     pub(super) revision: u64,
     /// The item that made it invalid.
     pub(super) cause: Item,
 }
 
-/// Adds rows. `order` is the number of the first.
-pub(super) type InsertRows<P> = fn(&mut P, &<P as Panes>::Shape, rows: Chunk, order: u64);
+/// Adds rows, with the numbers that the content needs of them.
+pub(super) type InsertRows<P> = fn(&mut P, &<P as Panes>::Shape, &Content, &Chunk, &[Numbers]);
 
 /// The windows of one partition key. `closed` is the time up to which windows are closed.
 pub(super) trait Panes: Clone + Default + Serialize + DeserializeOwned + Send {
@@ -63,19 +66,25 @@ pub(super) trait Panes: Clone + Default + Serialize + DeserializeOwned + Send {
     /// Return where an item with this time belongs.
     fn place(&self, shape: &Self::Shape, time: i64, closed: Option<i64>) -> Place;
 
-    /// Add an item that belongs in a window. Returns the results that are no longer valid.
-    fn insert(&mut self, shape: &Self::Shape, kept: Kept, closed: Option<i64>) -> Vec<Void>;
+    /// Add an item that belongs in a window, as `Summary::add` takes it. Returns the results that are no longer valid.
+    fn insert(
+        &mut self,
+        shape: &Self::Shape,
+        content: &Content,
+        item: Item,
+        closed: Option<i64>,
+    ) -> Vec<Void>;
 
     /// Return the watermark at which the next window fires or closes.
     fn next(&self, shape: &Self::Shape, grace: i64) -> Option<i64>;
 
     /// Fire the first window that has new items and ends at or before `until`.
-    fn fire(&mut self, shape: &Self::Shape, until: i64) -> Option<Pane<'_>>;
+    fn fire(&mut self, shape: &Self::Shape, content: &Content, until: i64) -> Option<Pane>;
 
     /// Remove closed windows. Returns how many items were removed.
     fn forget(&mut self, shape: &Self::Shape, closed: i64) -> usize;
 
-    /// The number of items.
+    /// The number of items that it holds one by one.
     fn items(&self) -> usize;
 
     /// Return the function that adds rows that are all in windows that have not fired. None if rows must be added one
@@ -110,15 +119,23 @@ struct State<P: Panes> {
     watermark: Watermark,
     #[serde(bound = "")]
     keys: Keyed<Dated<P>>,
-    order: u64,
     late: u64,
     ahead: u64,
+}
+
+/// How many items an operator may hold one by one, and how many keys.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    pub(super) items: usize,
+    pub(super) keys: usize,
 }
 
 /// An operator with windows on event time.
 pub(super) struct Windowed<P: Panes> {
     shape: P::Shape,
     content: Content,
+    /// Whether a result is `[start, end, key, value]`.
+    shows_bounds: bool,
     clock: Clock,
     items_max: usize,
     state: State<P>,
@@ -126,36 +143,39 @@ pub(super) struct Windowed<P: Panes> {
     /// are due.
     due: BTreeSet<(i64, Key)>,
     items: usize,
+    /// If a later stage wants the watermark: the watermark from which it is passed on again.
+    passes_at: Option<i64>,
 }
 
 impl<P: Panes> Windowed<P> {
     pub(super) fn new(
         shape: P::Shape,
         content: Content,
+        shows_bounds: bool,
         clock: Clock,
-        items_max: usize,
-        keys_max: usize,
+        limits: Limits,
     ) -> Self {
         let state = State {
             watermark: Watermark::default(),
-            keys: Keyed::new(keys_max),
-            order: 0,
+            keys: Keyed::new(limits.keys),
             late: 0,
             ahead: 0,
         };
         Self {
             shape,
             content,
+            shows_bounds,
             clock,
-            items_max: items_max.max(1),
+            items_max: limits.items.max(1),
             state,
             due: BTreeSet::new(),
             items: 0,
+            passes_at: None,
         }
     }
 
     fn take_in(&mut self, mut item: Item, out: &mut Out) {
-        let (time, value) = match (self.clock.time_of(&item), self.content.keep(&item)) {
+        let (time, value) = match (self.clock.time_of(&item), self.content.input(&item)) {
             (Ok(time), Ok(value)) => (time, value),
             (Err(fault), _) | (_, Err(fault)) => return out.fail(fault),
         };
@@ -166,7 +186,7 @@ impl<P: Panes> Windowed<P> {
             .watermark
             .begins_anew(&self.clock, time, now, wall)
         {
-            self.fire_until(i64::MAX, i64::MAX, now, out);
+            self.close_all(now, out);
         }
         let fits = self.state.watermark.fits(&self.clock, time, wall);
         if fits == Fits::No {
@@ -189,7 +209,8 @@ impl<P: Panes> Windowed<P> {
             Place::Window => {
                 self.make_room(&key, now, out);
                 item.value = value;
-                self.insert(key, time, item, closed, out);
+                item.time = time;
+                self.insert(key, item, closed, out);
             }
             Place::Nowhere => {}
         }
@@ -207,16 +228,41 @@ impl<P: Panes> Windowed<P> {
         }
     }
 
-    fn insert(&mut self, key: Key, time: i64, item: Item, closed: Option<i64>, out: &mut Out) {
-        self.state.order += 1;
-        let order = self.state.order;
-        let entry = self.state.keys.touch(&key);
-        let kept = Kept { time, order, item };
-        for void in entry.state.panes.insert(&self.shape, kept, closed) {
-            take_back(&self.content, void, out);
+    fn insert(&mut self, key: Key, item: Item, closed: Option<i64>, out: &mut Out) {
+        let panes = &mut self.state.keys.touch(&key).state.panes;
+        for void in panes.insert(&self.shape, &self.content, item, closed) {
+            // The next revision has the result of an empty window.
+            let mut item = void.cause.made().with(self.content.nothing());
+            item.time = void.end;
+            item.logical = void.revision;
+            out.emit(self.with_bounds(item, void.bounds));
         }
-        self.items += 1;
+        self.items += usize::from(self.content.keeps_all());
         self.schedule(key);
+    }
+
+    /// Emit the result of a window. Its time is the window's end, and its logical time the revision. `mark` has the
+    /// taints for items that were lost.
+    fn emit(&self, pane: Pane, mark: u64, now: i64, out: &mut Out) {
+        match pane.summary.result(&self.content) {
+            Ok(mut item) => {
+                item.time = pane.end;
+                item.logical = pane.revision;
+                item.ingest = now;
+                item.mark(mark);
+                out.emit(self.with_bounds(item, pane.bounds));
+            }
+            Err(fault) => out.fail(fault),
+        }
+    }
+
+    fn with_bounds(&self, mut item: Item, (start, end): (i64, i64)) -> Item {
+        if self.shows_bounds {
+            let key = item.key.clone().map_or(Value::None, Value::Str);
+            let value = std::mem::take(&mut item.value);
+            item.value = Value::List([Value::Int(start), Value::Int(end), key, value].into());
+        }
+        item
     }
 
     /// Set when to check a key next. An earlier entry stays, which costs one unnecessary check.
@@ -244,9 +290,8 @@ impl<P: Panes> Windowed<P> {
         self.items -= entry.state.panes.items();
         self.due.remove(&(entry.state.due, gone.clone()));
         let mut mark = entry.mark;
-        while let Some(pane) = entry.state.panes.fire(&self.shape, i64::MAX) {
-            let mark = std::mem::take(&mut mark);
-            emit(&self.content, &gone, &Firing { mark, now }, &pane, out);
+        while let Some(pane) = entry.state.panes.fire(&self.shape, &self.content, i64::MAX) {
+            self.emit(pane, std::mem::take(&mut mark), now, out);
         }
     }
 
@@ -258,7 +303,21 @@ impl<P: Panes> Windowed<P> {
         ) else {
             return;
         };
+        let before = out.items.len();
         self.fire_until(at, closed, now, out);
+        if self
+            .passes_at
+            .is_some_and(|next| next <= at || out.items.len() > before)
+        {
+            self.passes_at = Some(self.clock.beat.around(at).1.saturating_add(1));
+            out.watermark(at, now);
+        }
+    }
+
+    /// Fire and forget all windows, because event time starts again.
+    fn close_all(&mut self, now: i64, out: &mut Out) {
+        self.fire_until(i64::MAX, i64::MAX, now, out);
+        self.passes_at = self.passes_at.map(|_| i64::MIN);
     }
 
     fn fire_until(&mut self, at: i64, closed: i64, now: i64, out: &mut Out) {
@@ -270,17 +329,14 @@ impl<P: Panes> Windowed<P> {
                 continue;
             };
             entry.state.due = nothing();
-            if let Some(pane) = entry.state.panes.fire(&self.shape, due) {
-                let mark = std::mem::take(&mut entry.mark);
-                emit(&self.content, &key, &Firing { mark, now }, &pane, out);
-            }
+            let pane = entry.state.panes.fire(&self.shape, &self.content, due);
+            let fired = pane.map(|pane| (pane, std::mem::take(&mut entry.mark)));
             self.items -= entry.state.panes.forget(&self.shape, closed);
-            if entry
-                .state
-                .panes
-                .next(&self.shape, self.clock.grace)
-                .is_none()
-            {
+            let next = entry.state.panes.next(&self.shape, self.clock.grace);
+            if let Some((pane, mark)) = fired {
+                self.emit(pane, mark, now, out);
+            }
+            if next.is_none() {
                 self.state.keys.remove(&key);
             } else {
                 self.schedule(key);
@@ -306,11 +362,20 @@ impl<P: Panes> Operator for Windowed<P> {
         self.clock.follow(upstream)
     }
 
+    fn lead(&mut self) {
+        self.passes_at = Some(i64::MIN);
+    }
+
+    fn beat_of(&self, port: usize) -> Option<Beat> {
+        self.clock.beat_of(port)
+    }
+
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
         if port == 0 {
             return self.take_in(item, out);
         }
-        if self.state.watermark.receive(&self.clock, port, &item) {
+        let wall = out.wall(item.ingest);
+        if self.state.watermark.receive(&self.clock, port, &item, wall) {
             self.sweep(item.ingest, out);
         }
     }
@@ -333,6 +398,11 @@ impl<P: Panes> Operator for Windowed<P> {
         }
     }
 
+    fn on_end(&mut self, now: i64, out: &mut Out) {
+        self.close_all(now, out);
+        self.state.watermark = Watermark::default();
+    }
+
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         let mut gauges = vec![
             ("partitions", self.state.keys.len() as u64),
@@ -341,9 +411,7 @@ impl<P: Panes> Operator for Windowed<P> {
             ("ahead", self.state.ahead),
             ("evicted", self.state.keys.evicted()),
         ];
-        let at = self.state.watermark.at();
-        let at = at.and_then(|at| u64::try_from(at).ok());
-        gauges.extend(at.map(|at| ("watermark", at)));
+        gauges.extend(self.state.watermark.gauge());
         gauges
     }
 
@@ -361,8 +429,8 @@ impl<P: Panes> Operator for Windowed<P> {
             .map(|(_, entry)| entry.state.panes.items())
             .sum();
         self.state.watermark = saved.watermark;
-        (self.state.order, self.state.late, self.state.ahead) =
-            (saved.order, saved.late, saved.ahead);
+        (self.state.late, self.state.ahead) = (saved.late, saved.ahead);
+        self.passes_at = self.passes_at.map(|_| i64::MIN);
         self.due.clear();
         for key in known {
             self.schedule(key);

@@ -5,15 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::Kept;
+use super::content::Content;
 use super::panes::{Pane, Panes, Place, Void};
+use super::summary::Summary;
+use crate::operator::Item;
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Session {
     last: i64,
     /// The revision of the last result. None if there was no result.
     revision: Option<u64>,
-    kept: BTreeMap<(i64, u64), Kept>,
+    summary: Summary,
 }
 
 /// Sessions by the time of their first item.
@@ -50,45 +52,46 @@ impl Panes for Sessions {
         }
     }
 
-    fn insert(&mut self, gap: &i64, kept: Kept, _: Option<i64>) -> Vec<Void> {
-        let near = self.near(*gap, kept.time);
-        let (mut first, mut last) = (kept.time, kept.time);
+    fn insert(&mut self, gap: &i64, content: &Content, item: Item, _: Option<i64>) -> Vec<Void> {
+        let near = self.near(*gap, item.time);
+        let (mut first, mut last) = (item.time, item.time);
         let mut parts = Vec::new();
         for begin in near {
             self.open.remove(&begin);
             if let Some(session) = self.all.remove(&begin) {
                 (first, last) = (first.min(begin), last.max(session.last));
-                parts.push(session);
+                parts.push((begin, session));
             }
         }
         // A result is identified by the end of its session. If no session ends there any more, the result is retracted.
         let (mut revision, mut void) = (None, Vec::new());
-        for part in &parts {
+        for (begin, part) in &parts {
             if part.last == last {
                 revision = part.revision;
             } else if let Some(of) = part.revision {
+                let end = part.last.saturating_add(*gap);
                 void.push(Void {
-                    end: part.last.saturating_add(*gap),
+                    end,
+                    bounds: (*begin, end),
                     revision: of + 1,
-                    cause: kept.item.clone(),
+                    cause: item.clone(),
                 });
             }
         }
-        // Move the smaller part into the larger one.
-        parts.sort_by_key(|part| part.kept.len());
-        let mut all = parts
-            .pop()
-            .map_or_else(BTreeMap::new, |largest| largest.kept);
-        for part in parts {
-            all.extend(part.kept);
-        }
-        all.insert((kept.time, kept.order), kept);
-        let kept = all;
+        let mut parts = parts.into_iter().map(|(_, part)| part.summary);
+        let summary = match parts.next() {
+            Some(mut summary) => {
+                summary.add(content, item);
+                parts.for_each(|later| summary.join(content, &later));
+                summary
+            }
+            None => Summary::of(content, item),
+        };
         self.open.insert(first);
         let session = Session {
             last,
             revision,
-            kept,
+            summary,
         };
         self.all.insert(first, session);
         void
@@ -106,7 +109,7 @@ impl Panes for Sessions {
         fires.into_iter().chain(closes).min()
     }
 
-    fn fire(&mut self, gap: &i64, until: i64) -> Option<Pane<'_>> {
+    fn fire(&mut self, gap: &i64, _: &Content, until: i64) -> Option<Pane> {
         let first = *self.open.first()?;
         let session = self.all.get_mut(&first)?;
         let end = session.last.saturating_add(*gap);
@@ -116,13 +119,11 @@ impl Panes for Sessions {
         self.open.remove(&first);
         let revision = session.revision.map_or(0, |revision| revision + 1);
         session.revision = Some(revision);
-        let kept = session.kept.values().collect();
-        let rows = Vec::new();
         Some(Pane {
             end,
+            bounds: (first, end),
             revision,
-            kept,
-            rows,
+            summary: session.summary.clone(),
         })
     }
 
@@ -133,12 +134,12 @@ impl Panes for Sessions {
             if !over || self.open.contains(first.key()) {
                 break;
             }
-            gone += first.remove().kept.len();
+            gone += first.remove().summary.held;
         }
         gone
     }
 
     fn items(&self) -> usize {
-        self.all.values().map(|session| session.kept.len()).sum()
+        self.all.values().map(|session| session.summary.held).sum()
     }
 }

@@ -1,73 +1,49 @@
 //! `window_time`: the windows of one partition key that have fixed starts and ends.
+//!
+//! Time is cut into **slices** wherever a window starts or ends. An item is in one slice, however many windows overlap.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
+use std::ops::Bound::{Excluded, Included};
 
 use serde::{Deserialize, Serialize};
 
-use super::Kept;
-use super::block::{Block, above};
+use super::content::Content;
 use super::frame::Frame;
 use super::panes::{InsertRows, Pane, Panes, Place, Void};
-use crate::operator::chunk::Chunk;
+use super::summary::Summary;
+use crate::operator::Item;
+use crate::operator::chunk::{Chunk, first_from};
+use crate::operator::fold::Numbers;
 
-/// Items by time and order, and the ends of their windows.
 #[derive(Clone, Default, Serialize, Deserialize)]
-#[serde(from = "Saved", into = "Saved")]
 pub(super) struct Windows {
-    kept: BTreeMap<(i64, u64), Kept>,
-    /// Items that arrived as runs.
-    blocks: Vec<Block>,
+    /// By the last time of each.
+    slices: BTreeMap<i64, Summary>,
     /// Ends of windows that have new items.
     open: BTreeSet<i64>,
     /// Revisions of windows that have fired and can be corrected.
     fired: BTreeMap<i64, u64>,
 }
 
-/// A checkpoint. Items that arrived as runs are stored as single items.
-#[derive(Serialize, Deserialize)]
-struct Saved {
-    kept: BTreeMap<(i64, u64), Kept>,
-    open: BTreeSet<i64>,
-    fired: BTreeMap<i64, u64>,
-}
-
-impl From<Saved> for Windows {
-    fn from(saved: Saved) -> Self {
-        let Saved { kept, open, fired } = saved;
-        let blocks = Vec::new();
-        Self {
-            kept,
-            blocks,
-            open,
-            fired,
-        }
-    }
-}
-
-impl From<Windows> for Saved {
-    fn from(windows: Windows) -> Self {
-        let Windows {
-            mut kept,
-            blocks,
-            open,
-            fired,
-        } = windows;
-        let rows = blocks.iter().flat_map(Block::kept);
-        kept.extend(rows.map(|row| ((row.time, row.order), row)));
-        Self { kept, open, fired }
-    }
-}
-
 impl Windows {
-    fn insert_rows(&mut self, frame: &Frame, rows: Chunk, order: u64) {
-        // The rows are sorted, so only the last one of each stretch can open a window.
-        let mut left = rows.len();
-        while let Some(last) = left.checked_sub(1) {
-            let time = rows.times.get(last);
+    fn insert_rows(
+        &mut self,
+        frame: &Frame,
+        content: &Content,
+        chunk: &Chunk,
+        numbers: &[Numbers],
+    ) {
+        let mut row = 0;
+        while row < chunk.len() {
+            let time = chunk.times.get(row);
+            let slice = frame.slice(time);
+            let next = first_from(&chunk.times, chunk.len(), slice.saturating_add(1)).max(row + 1);
             self.open.extend(frame.ends(time));
-            left = above(&rows.times, last, frame.stretch(time)).min(last);
+            let known = self.slices.remove(&slice);
+            let summary = Summary::add_rows(known, content, chunk, numbers, row..next);
+            self.slices.insert(slice, summary);
+            row = next;
         }
-        self.blocks.push(Block::new(rows, order));
     }
 }
 
@@ -82,11 +58,19 @@ impl Panes for Windows {
         }
     }
 
-    fn insert(&mut self, frame: &Frame, kept: Kept, closed: Option<i64>) -> Vec<Void> {
-        let ends = frame.ends(kept.time);
+    fn insert(
+        &mut self,
+        frame: &Frame,
+        content: &Content,
+        item: Item,
+        closed: Option<i64>,
+    ) -> Vec<Void> {
         let still = |end: &i64| closed.is_none_or(|closed| *end > closed);
-        self.open.extend(ends.filter(still));
-        self.kept.insert((kept.time, kept.order), kept);
+        self.open.extend(frame.ends(item.time).filter(still));
+        match self.slices.entry(frame.slice(item.time)) {
+            btree_map::Entry::Occupied(slice) => slice.into_mut().add(content, item),
+            btree_map::Entry::Vacant(slice) => drop(slice.insert(Summary::of(content, item))),
+        }
         Vec::new()
     }
 
@@ -97,21 +81,20 @@ impl Panes for Windows {
         fires.into_iter().chain(closes).min()
     }
 
-    fn fire(&mut self, frame: &Frame, until: i64) -> Option<Pane<'_>> {
+    fn fire(&mut self, frame: &Frame, content: &Content, until: i64) -> Option<Pane> {
         let end = self.open.first().copied().filter(|end| *end <= until)?;
         self.open.remove(&end);
         let revision = self.fired.get(&end).map_or(0, |revision| revision + 1);
         self.fired.insert(end, revision);
         let begin = frame.begin(end);
-        let kept = self
-            .kept
-            .range((begin.saturating_add(1), 0)..=(end, u64::MAX));
-        let rows = self.blocks.iter().map(|block| block.part(begin, end));
+        let mut slices = self.slices.range((Excluded(begin), Included(end)));
+        let mut summary = slices.next()?.1.clone();
+        slices.for_each(|(_, later)| summary.join(content, later));
         Some(Pane {
             end,
+            bounds: (frame.shown(begin), frame.shown(end)),
             revision,
-            kept: kept.map(|(_, kept)| kept).collect(),
-            rows: rows.filter(|part| !part.is_empty()).collect(),
+            summary,
         })
     }
 
@@ -121,27 +104,16 @@ impl Panes for Windows {
         }
         let fired = self.fired.first_key_value().map(|(end, _)| end);
         let first = self.open.first().into_iter().chain(fired).min();
-        let Some(begin) = first.map(|end| frame.begin(*end)) else {
-            let gone = self.items();
-            self.kept.clear();
-            self.blocks.clear();
-            return gone;
-        };
-        let mut gone = self
-            .blocks
-            .iter_mut()
-            .map(|block| block.forget(begin))
-            .sum();
-        self.blocks.retain(|block| block.len() > 0);
-        while let Some(oldest) = self.kept.first_entry().filter(|item| item.key().0 <= begin) {
-            oldest.remove();
-            gone += 1;
+        let begin = first.map_or(i64::MAX, |end| frame.begin(*end));
+        let mut gone = 0;
+        while let Some(oldest) = self.slices.first_entry().filter(|at| *at.key() <= begin) {
+            gone += oldest.remove().held;
         }
         gone
     }
 
     fn items(&self) -> usize {
-        self.kept.len() + self.blocks.iter().map(Block::len).sum::<usize>()
+        self.slices.values().map(|slice| slice.held).sum()
     }
 
     fn rows(frame: &Frame) -> Option<InsertRows<Self>> {

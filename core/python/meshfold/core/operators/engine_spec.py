@@ -8,15 +8,15 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from meshfold._native import plain_scalar
-from meshfold.core.durations import Duration, EventDuration, event_ns, positive_ns
+from meshfold.core.durations import Duration, EventDuration, Instant, event_ns, positive_ns
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Expr
-from meshfold.core.operators.stage import Stage, Stateful, computed
+from meshfold.core.operators.stage import Fold, Stage, Stateful, computed
 
 if TYPE_CHECKING:
     from meshfold.core.model.route import Route
 
-__all__ = ("EngineSpec", "event_clock", "literal", "partition_settings", "spec_text")
+__all__ = ("EngineSpec", "event_clock", "literal", "spec_text")
 
 
 class EngineSpec:
@@ -62,7 +62,7 @@ class EngineSpec:
 
         Only functions that give at most one value can be followed by another in the same run.
         """
-        if isinstance(f, Stateful):
+        if isinstance(f, Stateful | Fold):
             f = f.fresh()
         joins = bool(self.stages) and self.stages[-1]["kind"] == "foreign"
         if joins and way in ("map", "filter") and self.functions[-1][-1][0] in ("map", "filter", "spread"):
@@ -114,14 +114,8 @@ def literal(value: Any) -> Any:
     )
 
 
-def partition_settings(partition_by: tuple[Expr, ...] | bool) -> dict[str, Any]:
-    if isinstance(partition_by, bool):
-        return {"keyed": partition_by}
-    return {"by": [expr.form for expr in partition_by]}
-
-
 def event_clock(
-    event_time: Callable[[Any], int] | Expr | None,
+    event_time: Callable[[Any], Instant] | Expr | None,
     watermark: Route[Any] | None,
     disorder: EventDuration,
     grace: EventDuration,

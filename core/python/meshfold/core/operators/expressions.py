@@ -11,7 +11,7 @@ import datetime
 import enum
 import math
 from dataclasses import dataclass
-from typing import Any, Final, Literal, TypeAlias, Union
+from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, Union
 from uuid import UUID
 
 from meshfold._native import plain_scalar
@@ -22,7 +22,9 @@ from meshfold.core.operators.expression_form import apply
 
 __all__ = (
     "Aggregate",
+    "Choice",
     "Expr",
+    "Ranking",
     "Rounding",
     "count",
     "ema",
@@ -37,14 +39,18 @@ __all__ = (
     "last",
     "least",
     "max_",
+    "max_by",
     "mean",
     "min_",
+    "min_by",
     "quantile",
     "std",
     "sum_",
+    "top",
     "value",
 )
 
+R_co = TypeVar("R_co", covariant=True)
 Operand: TypeAlias = Union["Expr", int, float, str, bool, None, datetime.date, UUID, enum.Enum]
 Rounding: TypeAlias = Literal["even", "away", "up", "down", "zero"]
 
@@ -404,7 +410,7 @@ def greatest(a: Operand, b: Operand) -> Expr:
 
 
 @dataclass(frozen=True, slots=True)
-class Aggregate:
+class Aggregate(Generic[R_co]):
     """A result computed over several events: the last `size`, all so far, or those of a window.
 
     Made by `mean`, `count` and so on.
@@ -422,10 +428,12 @@ class Aggregate:
     of: Expr | None = None
     q: float | None = None
     alpha: float | None = None
+    by: Expr | None = None
+    ties: bool = False
 
     @property
     def form(self) -> dict[str, Any]:
-        """The aggregate as plain JSON data, without its size."""
+        """The aggregate as plain JSON data. It does not say over how many events it is computed."""
         form: dict[str, Any] = {"what": self.what}
         if self.of is not None:
             form["of"] = self.of.form
@@ -433,10 +441,24 @@ class Aggregate:
             form["q"] = self.q
         if self.alpha is not None:
             form["alpha"] = self.alpha
+        if self.by is not None:
+            form |= {"by": self.by.form, "n": self.size, "ties": self.ties}
         return form
 
 
-def mean(size: int | None = None, *, of: Expr | None = None) -> Aggregate:
+class Choice(Aggregate[Any]):
+    """An aggregate whose result is one of the values."""
+
+    __slots__ = ()
+
+
+class Ranking(Aggregate[Any]):
+    """An aggregate whose result is a tuple of some of the values."""
+
+    __slots__ = ()
+
+
+def mean(size: int | None = None, *, of: Expr | None = None) -> Aggregate[float]:
     """The mean, a float.
 
     >>> with graph.pipe(celsius).map(mean(2)).stream() as means:
@@ -451,25 +473,25 @@ def mean(size: int | None = None, *, of: Expr | None = None) -> Aggregate:
     return Aggregate("mean", size, of)
 
 
-def sum_(size: int | None = None, *, of: Expr | None = None) -> Aggregate:
+def sum_(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
     """The sum of the last `size` values."""
     return Aggregate("sum", size, of)
 
 
-def min_(size: int | None = None, *, of: Expr | None = None) -> Aggregate:
+def min_(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
     """The smallest of the last `size` values."""
     return Aggregate("min", size, of)
 
 
-def max_(size: int | None = None, *, of: Expr | None = None) -> Aggregate:
+def max_(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
     """The greatest of the last `size` values."""
     return Aggregate("max", size, of)
 
 
-def count(size: int | None = None) -> Aggregate:
+def count(size: int | None = None) -> Aggregate[int]:
     """The number of events among the last `size`, an int. Every event counts, whatever its value.
 
-    >>> operator = graph.window(celsius, width="1s", aggregate=count()).into(ticks)
+    >>> operator = graph.pipe(celsius).window(width="1s", aggregate=count()).into(ticks)
     >>> events = [graph.publish(celsius, 21.0, time=time) for time in (100, 200, 2_000_000_000)]
     >>> graph.latest(ticks).value
     2
@@ -477,12 +499,12 @@ def count(size: int | None = None) -> Aggregate:
     return Aggregate("count", size)
 
 
-def std(size: int | None = None, *, of: Expr | None = None) -> Aggregate:
+def std(size: int | None = None, *, of: Expr | None = None) -> Aggregate[float]:
     """The population standard deviation of the last `size` values."""
     return Aggregate("std", size, of)
 
 
-def quantile(q: float, size: int | None = None, *, of: Expr | None = None) -> Aggregate:
+def quantile(q: float, size: int | None = None, *, of: Expr | None = None) -> Aggregate[float]:
     """The quantile `q` (0 to 1) of the last `size` values, a float. It is interpolated between neighbouring values.
 
     `map` needs a `size`, because every value of the window is kept.
@@ -495,7 +517,7 @@ def quantile(q: float, size: int | None = None, *, of: Expr | None = None) -> Ag
     return Aggregate("quantile", size, of, q=q)
 
 
-def ema(alpha: float, *, of: Expr | None = None) -> Aggregate:
+def ema(alpha: float, *, of: Expr | None = None) -> Aggregate[float]:
     """The exponential moving average. Each new value has the weight `alpha` (0 to 1).
 
     After an infinity it starts again with the next value.
@@ -508,11 +530,59 @@ def ema(alpha: float, *, of: Expr | None = None) -> Aggregate:
     return Aggregate("ema", None, of, alpha=alpha)
 
 
-def first(size: int | None = None, *, of: Expr | None = None) -> Aggregate:
+def first(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
     """The oldest of the last `size` values."""
     return Aggregate("first", size, of)
 
 
-def last(size: int | None = None, *, of: Expr | None = None) -> Aggregate:
+def last(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
     """The newest value."""
     return Aggregate("last", size, of)
+
+
+def top(n: int, *, by: Expr = value, ties: bool = False) -> Ranking:
+    """The `n` values of a window with the greatest rank, as a tuple. The greatest is first, and of equal ones the earliest.
+
+    >>> with graph.pipe(celsius).window(3, aggregate=top(2), full_only=True).stream() as hottest:
+    ...     numbers = graph.publish_many(celsius, [21.0, 23.0, 22.0])
+    ...     list(hottest.blocking(timeout=0))
+    [(23.0, 22.0)]
+
+
+    :param by: an expression for the rank: a number or a text. Values for which it is None or NaN are left out
+    :param ties: whether to add the values that have the same rank as the last of the `n`
+    :raises WiringError: if `by` is not an expression; when the pipeline is installed, if `n` is below 1
+    """
+    return Ranking("top", n, by=_rank(by), ties=ties)
+
+
+def max_by(by: Expr) -> Choice:
+    """The value of a window with the greatest rank: a whole record, where `max_` gives a number. None if no value has a rank.
+
+    >>> with graph.pipe(celsius).window(3, aggregate=max_by(abs(value)), full_only=True).stream() as extremes:
+    ...     numbers = graph.publish_many(celsius, [2.0, -8.0, 5.0])
+    ...     list(extremes.blocking(timeout=0))
+    [-8.0]
+
+
+    :param by: as for `top`
+    :raises WiringError: if `by` is not an expression
+    """
+    return Choice("max_by", 1, by=_rank(by))
+
+
+def min_by(by: Expr) -> Choice:
+    """Like `max_by`, but the value with the least rank.
+
+    >>> with graph.pipe(celsius).window(3, aggregate=min_by(abs(value)), full_only=True).stream() as mildest:
+    ...     numbers = graph.publish_many(celsius, [2.0, -8.0, 5.0])
+    ...     list(mildest.blocking(timeout=0))
+    [2.0]
+    """
+    return Choice("min_by", 1, by=_rank(by))
+
+
+def _rank(by: object) -> Expr:
+    if not isinstance(by, Expr):
+        raise WiringError(f"{by!r} is not an expression", fix="use one such as field('price')", item="by")
+    return by

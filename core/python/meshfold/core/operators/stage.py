@@ -6,7 +6,7 @@ import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from meshfold.core.concurrency.async_functions import refuse_async
 from meshfold.core.errors import WiringError
@@ -14,8 +14,12 @@ from meshfold.core.operators.expressions import Aggregate, Expr
 
 if TYPE_CHECKING:
     from meshfold.core.model.route import Route
+    from meshfold.core.operators.pipeline import Pipeline
 
-__all__ = ("Fold", "Port", "Stage", "Stateful")
+__all__ = ("EachKey", "Fold", "Port", "Scan", "Stage", "Staged", "Stateful")
+
+#: The type of the values.
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,8 +63,20 @@ def _copied(data: Any) -> Any:
     return data if data is None or kind in (str, int, float, bool) else copy.deepcopy(data)
 
 
+class Staged(ABC, Generic[T]):
+    """What the groups of methods of `Pipeline` build on."""
+
+    _source: Route[Any]
+    _stages: tuple[Stage, ...]
+    _label: str
+
+    @abstractmethod
+    def stage(self, *stages: Stage, label: str | None = None) -> Pipeline[Any]:
+        """Append stages."""
+
+
 class Stateful(ABC):
-    """A function with state. Each operator uses its own copy, so a pipeline can be installed several times."""
+    """A filter with state. A pipeline uses a copy of it for each operator and each key."""
 
     @abstractmethod
     def fresh(self) -> Self:
@@ -71,41 +87,55 @@ class Stateful(ABC):
         """Process a value and return the result."""
 
 
-class Fold(Stateful):
-    """A function with state: `step(state, value)` returns the next state or, with `pair`, the next state and the result.
+class EachKey(Stateful):
+    """Takes a key and a value, and calls the copy of a function that belongs to the key."""
 
-    The state belongs to the operator that runs the function. A checkpoint restores it with the same types.
+    def __init__(self, function: Stateful) -> None:
+        self._function = function
+        self._copies: dict[str | None, Stateful] = {}
+        self.__qualname__ = type(function).__name__
+
+    def fresh(self) -> Self:
+        """Return the same function without copies."""
+        return type(self)(self._function)
+
+    def __call__(self, value: tuple[str | None, Any]) -> Any:
+        key = value[0]
+        if key not in self._copies:
+            self._copies[key] = self._function.fresh()
+        return self._copies[key](value[1])
+
+
+class Fold(ABC):
+    """A function of the user with a state for each key, which begins as a copy of `initial`.
+
+    The states belong to the operator that runs the function. A checkpoint restores them with the same types.
 
     :raises WiringError: if the initial state cannot be copied, or `step` is async
     """
 
-    def __init__(self, step: Callable[[Any, Any], Any], initial: Any, *, pair: bool) -> None:
+    def __init__(self, step: Callable[[Any, Any], Any], initial: Any) -> None:
         refuse_async(step)
         self._step = step
         try:
             self._initial = copy.deepcopy(initial)
-            self._state = copy.deepcopy(initial)
         except Exception as error:
             raise WiringError(
                 f"the initial state of {getattr(step, '__qualname__', step)} cannot be copied: {error}",
-                fix="use a value that copy.deepcopy can copy, because each operator has its own state",
+                fix="use a value that copy.deepcopy can copy, because each key has its own state",
                 item="state",
             ) from error
         self._type = type(initial)
-        self._pair = pair
+        self._states: dict[str | None, Any] = {}
         self.__qualname__ = getattr(step, "__qualname__", type(step).__name__)
 
-    def __call__(self, value: Any) -> Any:
-        if self._pair:
-            # One assignment, so that a step that raises leaves the state unchanged.
-            self._state, result = self._step(self._state, value)
-            return result
-        self._state = self._step(self._state, value)
-        return self._state
-
     def fresh(self) -> Self:
-        """Return the same function with the initial state."""
-        return type(self)(self._step, self._initial, pair=self._pair)
+        """Return the same function without states."""
+        return type(self)(self._step, self._initial)
+
+    @abstractmethod
+    def __call__(self, *arguments: Any, **named: Any) -> Any:
+        """Take what the stage before it gives: the key and the value, and what else the subclass needs."""
 
     def save(self) -> bytes:
         """Return the state as bytes.
@@ -115,7 +145,7 @@ class Fold(Stateful):
         from meshfold.core.operators.saved_state import save_state
 
         try:
-            return save_state(self._state, self._type)
+            return save_state(self._states, self._type)
         except TypeError as error:
             raise WiringError(
                 f"the state of {self.__qualname__} cannot be saved: {error}",
@@ -131,17 +161,41 @@ class Fold(Stateful):
         from meshfold.core.operators.saved_state import load_state
 
         try:
-            self._state = load_state(data, self._type)
+            states = load_state(data, self._type)
+            if type(states) is not dict:
+                raise ValueError("it has no keys")
         except ValueError as error:
             raise WiringError(
                 f"not a saved state of {self.__qualname__}: {error}",
                 fix="restore a checkpoint of the same function",
                 item="state",
             ) from None
+        self._states = states
+
+
+class Scan(Fold):
+    """`step(state, value)` returns the next state or, `with_result`, the next state and the result."""
+
+    def __init__(self, step: Callable[[Any, Any], Any], initial: Any, *, with_result: bool) -> None:
+        super().__init__(step, initial)
+        self._with_result = with_result
+
+    def fresh(self) -> Self:
+        """Return the same function without states."""
+        return type(self)(self._step, self._initial, with_result=self._with_result)
+
+    def __call__(self, key: str | None, value: Any) -> Any:
+        states = self._states
+        result = self._step(states[key] if key in states else copy.deepcopy(self._initial), value)
+        if self._with_result:
+            states[key], result = result
+        else:
+            states[key] = result
+        return result
 
 
 def computed(
-    way: str, f: Callable[..., Any] | Expr | Aggregate, kind: str, keys_max: int | None = None
+    way: str, f: Callable[..., Any] | Expr | Aggregate[Any], kind: str, keys_max: int | None = None
 ) -> Stage:
     """Return the stage that runs a function, an expression or an aggregate.
 
@@ -151,7 +205,7 @@ def computed(
     if keys_max is not None and not isinstance(f, Aggregate):
         raise WiringError(
             "keys_max was given without an aggregate",
-            fix="leave it out: only aggregates keep state for each key",
+            fix="leave it out: a function has no limit on its keys",
             item="keys_max",
         )
     if keys_max is not None and keys_max < 1:
@@ -159,6 +213,10 @@ def computed(
     if isinstance(f, Expr):
         return Stage(kind, {"expr": f.form})
     if isinstance(f, Aggregate):
+        if f.by is not None:
+            raise WiringError(
+                f"{f.what}() needs a window", fix=f"use window(..., aggregate={f.what}(...))", item=f.what
+            )
         return Stage("rolling", {"aggregate": f.form, "size": f.size, "keys_max": keys_max})
     if not callable(f):
         raise WiringError(f"{f!r} cannot be called", fix="use a function or an expression", item=kind)

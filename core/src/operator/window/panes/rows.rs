@@ -2,9 +2,7 @@
 
 use super::{Panes, Windowed};
 use crate::event::EventId;
-use crate::operator::chunk::{Chunk, Column, Ran, Steps, Times, first_from};
-use crate::operator::fold::Numbers;
-use crate::operator::window::Content;
+use crate::operator::chunk::{Chunk, Ran, Steps, Times, first_from};
 use crate::operator::{Item, Out};
 use crate::value::Value;
 
@@ -38,34 +36,24 @@ impl<P: Panes> Windowed<P> {
             .get(&None)
             .is_some_and(|known| known.mark == 0);
         let source = self.clock.source_of(first.id).unwrap_or(first.id);
-        if !known || !(self.clock.watermark || self.state.watermark.is_steady(&self.clock, &source))
-        {
+        let watermark = &self.state.watermark;
+        if !known || !(self.clock.watermark || watermark.is_steady(&self.clock, &source, now)) {
             return Ran::Alone(1, chunk);
         }
-        let rows = self.in_time(&chunk, &source, now);
-        // For few rows this is not faster.
-        if self.items + rows > self.items_max || (rows < chunk.len() && rows < ROWS_MIN) {
+        // Another source may become idle between two rows.
+        if chunk.ingests.is_some() && !watermark.has_one_source() {
             return Ran::Alone(chunk.len(), chunk);
         }
-        let numbers = match &self.content {
-            Content::Aggregate(aggregate) => match aggregate.numbers(&chunk) {
-                None => return Ran::Alone(chunk.len(), chunk),
-                numbers => numbers,
-            },
-            Content::Values => None,
+        let rows = self.in_time(&chunk, &source, now);
+        let held = rows * usize::from(self.content.keeps_all());
+        // For few rows this is not faster.
+        if self.items + held > self.items_max || (rows < chunk.len() && rows < ROWS_MIN) {
+            return Ran::Alone(chunk.len(), chunk);
+        }
+        let Some(numbers) = self.content.numbers(&chunk) else {
+            return Ran::Alone(chunk.len(), chunk);
         };
         let rest = (rows < chunk.len()).then(|| chunk.split_off(rows));
-        match numbers {
-            Some(Numbers::Floats(mut floats)) => {
-                floats.truncate(rows);
-                chunk.values = Column::Floats(floats);
-            }
-            Some(Numbers::Ints(mut ints)) => {
-                ints.truncate(rows);
-                chunk.values = Column::Ints(ints);
-            }
-            None => {}
-        }
         let run = Run {
             source,
             len: chunk.len(),
@@ -74,11 +62,9 @@ impl<P: Panes> Windowed<P> {
             ingests: chunk.ingests.clone(),
             steps: chunk.steps(),
         };
-        let order = self.state.order + 1;
         let panes = &mut self.state.keys.touch(&None).state.panes;
-        insert(panes, &self.shape, chunk, order);
-        self.state.order += run.len as u64;
-        self.items += run.len;
+        insert(panes, &self.shape, &self.content, &chunk, &numbers);
+        self.items += held;
         self.schedule(None);
         Ran::Items(self.advance_over(&run, out), rest)
     }
@@ -92,11 +78,12 @@ impl<P: Panes> Windowed<P> {
         if late { 0 } else { in_order(chunk) }
     }
 
-    /// Advance the watermark over the added rows. Returns results, each with the row that caused it.
-    fn advance_over(&mut self, run: &Run, out: &mut Out) -> Vec<(u32, Item)> {
+    /// Advance the watermark over the added rows. Returns results, each with the row that caused it and its output.
+    fn advance_over(&mut self, run: &Run, out: &mut Out) -> Vec<(u32, usize, Item)> {
         let (mut results, mut row) = (Vec::new(), 0);
         while row < run.len && !self.clock.watermark {
-            let (due, now) = (self.due.first().map(|(due, _)| *due), run.ingest(row));
+            let due = self.due.first().map(|(due, _)| *due);
+            let (due, now) = (due.into_iter().chain(self.passes_at).min(), run.ingest(row));
             let watermark = &mut self.state.watermark;
             let at =
                 due.and_then(|due| watermark.reached_at(&self.clock, 0, &run.source, now, due));
@@ -106,7 +93,7 @@ impl<P: Panes> Windowed<P> {
             if watermark.advance(&self.clock, 0, &run.source, now, time) {
                 self.sweep(now, out);
                 let made = out.items.drain(..);
-                results.extend(made.map(|(_, item)| (run.steps.at(until), item)));
+                results.extend(made.map(|(side, item)| (run.steps.at(until), side, item)));
             }
             row = until + 1;
         }

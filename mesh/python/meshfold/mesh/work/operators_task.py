@@ -14,6 +14,7 @@ from meshfold._native import (
     push_events,
     restore,
     take_failed,
+    wants_progress,
     watch_failed,
 )
 from meshfold.core import Event, Graph, ManualClock, Route
@@ -50,6 +51,8 @@ class OperatorWiring:
     afresh: bool = False
     #: returns further counters
     measure: Callable[[Graph], Mapping[str, int]] | None = None
+    #: the inputs that a stage on event time reads
+    timed_inputs: tuple[Route[Any], ...] = ()
 
     @classmethod
     def of(
@@ -74,7 +77,8 @@ class OperatorWiring:
                     item=name,
                 )
             _check_placeholders(name, inputs, written)
-            return cls(build, inputs, written, tuple(known_routes(graph)), afresh)
+            timed = tuple(r for r in inputs if wants_progress(graph, r))
+            return cls(build, inputs, written, tuple(known_routes(graph)), afresh, timed_inputs=timed)
 
 
 def _is_public(route: Route[Any]) -> bool:

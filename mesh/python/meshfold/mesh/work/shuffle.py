@@ -2,7 +2,7 @@
 
 An event of an inbox is `bytes sent to this inbox so far u64 | address of the input | line feed | described events` (see
 `packed.py`). They keep their ids, and each partition gets the events of all inputs in the order of the store. One of `_CLEARINGS` in
-place of the address tells the partition to start afresh.
+place of the address tells the partition to start afresh, and `_PROGRESS` how far the producers have come (`source_progress.py`).
 
 A work keeps every partition that it has ever had. If their number shrinks, the others are **idle**: they finish their inboxes, and
 keep their dead letters and the numbers of their outputs.
@@ -20,7 +20,15 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from meshfold._native import pack_events, partition_events, plain_scalar, unpack_events, wall_ns
+from meshfold._native import (
+    now_ns,
+    pack_events,
+    partition_events,
+    plain_scalar,
+    tell_progress,
+    unpack_events,
+    wall_ns,
+)
 from meshfold.core import Event, Route, Schema
 from meshfold.core.concurrency.async_functions import require_plain
 from meshfold.core.errors import WiringError
@@ -33,6 +41,7 @@ from meshfold.mesh.work.key_samples import KeySamples
 from meshfold.mesh.work.operators_task import OperatorsTask, OperatorWiring
 from meshfold.mesh.work.packed import converted_pieces, described, split_described
 from meshfold.mesh.work.records import OutputBatch
+from meshfold.mesh.work.source_progress import Reached, SourceProgress, decode_reached
 from meshfold.mesh.work.task import (
     FRAME_BYTES,
     STATE_BYTES_MAX,
@@ -62,6 +71,7 @@ COMMIT_BYTES: Final = 1024 * 1024
 KEY_NUMBERS: Final = 1021
 _SHAPE: Final = "partitioned work"
 _OFFSET: Final = struct.Struct(">Q")
+_PROGRESS: Final = "event time"
 _CLEARINGS: Final[dict[str, Clearing]] = {"clear state": "state", "clear all": "all"}
 
 
@@ -161,6 +171,8 @@ class _Shuffle(Task):
         self._done = offsets.done + added
         self._barrier = offsets.barrier + added
         self._samples = KeySamples(wiring.inputs, self._key_number, context.saved)
+        timed = (route for route in wiring.timed_inputs if route in keys)
+        self._progress = SourceProgress(timed, context.saved.get(_PROGRESS, b""))
         #: whether the partitions have yet to be told that the keys are spread in another way
         self._must_clear = self._spread_has_changed(afresh=wiring.afresh)
         context.counters["version"] = _version_of(wiring)
@@ -195,13 +207,21 @@ class _Shuffle(Task):
         parts = self._partition(route, [event], KEY_NUMBERS)
         return next((number for number, (count, _) in enumerate(parts) if count), None)
 
-    def advance(self) -> None:
+    def advance(self) -> int | None:
         if self._must_clear:
             self._must_clear = False
             self.clear("state")
             self._barrier = list(self._sent)
+        self._tell_progress()
+        return self._progress.due_ns
+
+    def _tell_progress(self) -> None:
+        if (message := self._progress.take(now_ns(self._context.graph))) is not None:
+            for number in range(self._used):
+                self._send(number, _PROGRESS, message)
 
     def clear(self, clearing: Clearing) -> None:
+        self._progress.clear()
         for number in range(len(self._inboxes)):
             self._send(number, f"clear {clearing}", b"")
 
@@ -242,6 +262,8 @@ class _Shuffle(Task):
         for number, (count, packed) in enumerate(self._split(given, events)):
             if count:
                 self._send(number, route.address, described(route, packed))
+        self._progress.note(route, events)
+        self._tell_progress()
 
     def _send(self, number: int, address: str, body: bytes) -> None:
         self._sent[number] += len(body) + FRAME_BYTES
@@ -269,7 +291,8 @@ class _Shuffle(Task):
         self._uncommitted = 0
         self._saved = list(self._sent)
         offsets = msgspec.msgpack.encode(_Offsets(self._sent, self._done, self._barrier))
-        return {"offsets": offsets, **self._samples.save(wall_ns(self._context.graph))}
+        samples = self._samples.save(wall_ns(self._context.graph))
+        return {"offsets": offsets, _PROGRESS: self._progress.save(), **samples}
 
 
 def _version_of(wiring: OperatorWiring) -> int:
@@ -310,9 +333,16 @@ class _Partition(OperatorsTask):
     def finished_batch(self) -> None:
         self._counters["offset"] = self._offset
 
+    def _hear(self, progress: list[Reached]) -> None:
+        for address, producer, incarnation, time in progress:
+            if address in self._inputs:
+                tell_progress(self._graph, self._inputs[address], producer, incarnation, time)
+
     def _pieces(self, address: str, body: bytes) -> list[Piece]:
         if address in _CLEARINGS:
             return [Piece([], clearing=_CLEARINGS[address])]
+        if address == _PROGRESS:
+            return [Piece([], action=partial(self._hear, decode_reached(body)))]
         description, packed = split_described(body)
         source = self._inputs.get(address)
         if source is None:

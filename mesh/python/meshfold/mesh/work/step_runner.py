@@ -66,6 +66,8 @@ class StepRunner:
         if piece.clearing is not None:
             self._inputs.done(1)
             self.clear(piece.clearing)
+        elif piece.action is not None:
+            await self._turns.run(partial(self._act, piece.action))
         elif piece.unusable:
             self._bury(piece.events, piece.description, piece.unusable)
         elif self._graph.task.calls_functions:
@@ -73,6 +75,12 @@ class StepRunner:
         else:
             await self._turns.run(partial(self._take_in_loop, piece.events))
         return False
+
+    def _act(self, action: Callable[[], None]) -> None:
+        if not self.has_stopped:
+            self._graph.advance()
+            action()
+            self._inputs.done(1)
 
     def _bury(self, events: list[Event[Any]], description: bytes, reason: str) -> None:
         for event in events:

@@ -39,18 +39,19 @@ Clearing = Literal["state", "all"]
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """The next thing for a task to do: take some events, make dead letters of them, or start afresh."""
+    """The next thing for a task to do: take some events, make dead letters of them, start afresh, or call `action`."""
 
     events: list[Event[Any]]
     #: why the events cannot be used, if so, and the description of the schema that their values have then
     unusable: str = ""
     description: bytes = b""
     clearing: Clearing | None = None
+    action: Callable[[], None] | None = None
 
     @property
     def size(self) -> int:
         """How far it moves the task on."""
-        return 1 if self.clearing else len(self.events)
+        return 1 if self.clearing or self.action else len(self.events)
 
 
 class Task(ABC):

@@ -256,6 +256,9 @@ class Checkpointed(Fold):
     def __init__(self, step: Step) -> None:
         self._of = step
 
+    def __call__(self) -> None:
+        """It is in no stage, so the engine never calls it."""
+
     def save(self) -> bytes:
         saved: bytes = self._of.memory.save(self._of.name)
         return saved

@@ -1,0 +1,223 @@
+//! What a window computes from its items, and what it keeps for that.
+//!
+//! A **measure** is one result of a window. Its **input** is what it needs of an item, and its **partial** is its
+//! running result over some items.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value as Config;
+
+use super::top::{Ranked, Top};
+use crate::expr::Fault;
+use crate::operator::fold::{Numbers, Running};
+use crate::operator::{Aggregate, BuildError, Chunk, Item};
+use crate::value::Value;
+
+enum Measure {
+    /// A list of the values.
+    Values,
+    Number(Aggregate),
+    Top(Top),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Partial {
+    /// The values with their times, in order of arrival.
+    Values(Vec<(i64, Value)>),
+    Number(Running),
+    Top(Vec<Ranked>),
+}
+
+/// The partial of each measure.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Partials(Vec<Partial>);
+
+/// The measures of a window.
+pub(super) struct Content {
+    measures: Vec<Measure>,
+    /// Whether results and inputs are lists, with an entry for each measure. Otherwise there is only one measure.
+    is_list: bool,
+}
+
+impl Measure {
+    fn compile(form: &Config) -> Result<Self, BuildError> {
+        match Top::compile(form)? {
+            Some(top) => Ok(Self::Top(top)),
+            None => Aggregate::compile(form).map(Self::Number),
+        }
+    }
+
+    fn input(&self, item: &Item) -> Result<Value, Fault> {
+        match self {
+            Self::Values => Ok(item.value.clone()),
+            Self::Number(aggregate) => aggregate.number(item).map(Value::from),
+            Self::Top(top) => top.input(item),
+        }
+    }
+
+    /// Return the result of a window without items.
+    fn nothing(&self) -> Value {
+        match self {
+            Self::Values => Value::List([].into()),
+            Self::Number(aggregate) => aggregate.over(std::iter::empty()).unwrap_or_default(),
+            Self::Top(top) => top.value(Vec::new()),
+        }
+    }
+}
+
+impl Content {
+    /// Compile the form of an aggregate, or a list of them. None: the values themselves.
+    pub(super) fn compile(aggregate: Option<&Config>) -> Result<Self, BuildError> {
+        let measures = match aggregate {
+            None => vec![Measure::Values],
+            Some(Config::Array(forms)) if forms.is_empty() => {
+                return Err(BuildError("the list of aggregates is empty".into()));
+            }
+            Some(Config::Array(forms)) => {
+                let measures = forms.iter().map(Measure::compile);
+                measures.collect::<Result<_, _>>()?
+            }
+            Some(form) => vec![Measure::compile(form)?],
+        };
+        let is_list = aggregate.is_some_and(Config::is_array);
+        Ok(Self { measures, is_list })
+    }
+
+    /// Return the aggregate, if the result is a single number.
+    pub(super) fn only_number(&self) -> Option<&Aggregate> {
+        match &self.measures[..] {
+            [Measure::Number(aggregate)] if !self.is_list => Some(aggregate),
+            _ => None,
+        }
+    }
+
+    /// Whether a partial grows with each item.
+    pub(super) fn keeps_all(&self) -> bool {
+        self.measures.iter().any(|measure| match measure {
+            Measure::Values => true,
+            Measure::Number(aggregate) => aggregate.keeps_all_in_time(),
+            Measure::Top(_) => false,
+        })
+    }
+
+    /// Return what the measures need of an item.
+    pub(super) fn input(&self, item: &Item) -> Result<Value, Fault> {
+        self.each(self.measures.iter().map(|measure| measure.input(item)))
+    }
+
+    fn each(&self, mut values: impl Iterator<Item = Result<Value, Fault>>) -> Result<Value, Fault> {
+        if self.is_list {
+            return values.collect::<Result<_, _>>().map(Value::List);
+        }
+        values.next().unwrap_or(Ok(Value::None))
+    }
+
+    /// Return the partials of no items.
+    pub(super) fn begin(&self) -> Partials {
+        let partials = self.measures.iter().map(|measure| match measure {
+            Measure::Values => Partial::Values(Vec::new()),
+            Measure::Number(aggregate) => Partial::Number(Running::new(aggregate)),
+            Measure::Top(_) => Partial::Top(Vec::new()),
+        });
+        Partials(partials.collect())
+    }
+
+    /// Add the input of an item.
+    pub(super) fn push(&self, partials: &mut Partials, time: i64, input: &Value) {
+        let inputs = match input {
+            Value::List(inputs) if self.is_list => &inputs[..],
+            only => std::slice::from_ref(only),
+        };
+        for (pair, input) in self.measures.iter().zip(&mut partials.0).zip(inputs) {
+            match pair {
+                (_, Partial::Values(values)) => values.push((time, input.clone())),
+                (Measure::Number(aggregate), Partial::Number(running)) => {
+                    if let Some(number) = input.numeric() {
+                        running.push(aggregate, time, number);
+                    }
+                }
+                (Measure::Top(top), Partial::Top(best)) => top.push(best, time, input),
+                _ => {}
+            }
+        }
+    }
+
+    /// Return the numbers of a chunk for each aggregate. None if its rows must be added one by one.
+    pub(super) fn numbers(&self, chunk: &Chunk) -> Option<Vec<Numbers>> {
+        let numbers = self.measures.iter().map(|measure| match measure {
+            Measure::Values => Some(Numbers::Ints(Vec::new())),
+            Measure::Number(aggregate) => aggregate.numbers(chunk),
+            Measure::Top(_) => None,
+        });
+        numbers.collect()
+    }
+
+    /// Add rows of a chunk, whose `numbers` are given.
+    pub(super) fn push_rows(
+        &self,
+        partials: &mut Partials,
+        chunk: &Chunk,
+        numbers: &[Numbers],
+        rows: &Range<usize>,
+    ) {
+        let dated = |row| (chunk.times.get(row), chunk.values.get(row));
+        for (pair, numbers) in self.measures.iter().zip(&mut partials.0).zip(numbers) {
+            match pair {
+                (_, Partial::Values(values)) => values.extend(rows.clone().map(dated)),
+                (Measure::Number(aggregate), Partial::Number(running)) => {
+                    running.push_rows(aggregate, &chunk.times, numbers, rows.clone());
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Add the partials of later items.
+    pub(super) fn join(&self, partials: &mut Partials, later: &Partials) {
+        for (pair, more) in self.measures.iter().zip(&mut partials.0).zip(&later.0) {
+            match (pair, more) {
+                ((_, Partial::Values(values)), Partial::Values(more)) => {
+                    values.extend_from_slice(more);
+                }
+                ((Measure::Number(aggregate), Partial::Number(running)), Partial::Number(more)) => {
+                    running.join(aggregate, more);
+                }
+                ((Measure::Top(top), Partial::Top(best)), Partial::Top(more)) => {
+                    more.iter().for_each(|ranked| top.add(best, ranked.clone()));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Return the result of at least one item.
+    pub(super) fn result(&self, partials: Partials) -> Result<Value, Fault> {
+        self.each(self.measures.iter().zip(partials.0).map(|pair| match pair {
+            (_, Partial::Values(mut values)) => {
+                values.sort_by_key(|(time, _)| *time);
+                let values = values.into_iter().map(|(_, value)| value);
+                Ok(Value::List(values.collect()))
+            }
+            (Measure::Number(aggregate), Partial::Number(running)) => running.value(aggregate),
+            (Measure::Top(top), Partial::Top(best)) => Ok(top.value(best)),
+            _ => Err("the saved state is that of another aggregate"),
+        }))
+    }
+
+    /// Return the result of inputs in the given order.
+    pub(super) fn over<'a>(&self, inputs: impl Iterator<Item = &'a Value>) -> Result<Value, Fault> {
+        if let [Measure::Values] = self.measures[..] {
+            return Ok(Value::List(inputs.cloned().collect()));
+        }
+        let mut partials = self.begin();
+        inputs.for_each(|input| self.push(&mut partials, 0, input));
+        self.result(partials)
+    }
+
+    /// Return the result of a window without items.
+    pub(super) fn nothing(&self) -> Value {
+        let values = self.measures.iter().map(|measure| Ok(measure.nothing()));
+        self.each(values).unwrap_or_default()
+    }
+}

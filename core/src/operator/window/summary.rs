@@ -1,0 +1,177 @@
+//! What a window on event time keeps of some items of one key: running results, and the lineage of all of them.
+//!
+//! Parents are exact while they fit into `PARENT_RANGES_MAX` ranges. Beyond that they become one range for each source,
+//! from its first event to its last, and the result is tainted `LINEAGE_TRUNCATED`.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use super::content::{Content, Partials};
+use crate::event::{PARENT_RANGES_MAX, ParentRange, add_range};
+use crate::expr::Fault;
+use crate::operator::chunk::Parents;
+use crate::operator::fold::Numbers;
+use crate::operator::{Chunk, Item};
+use crate::registry::LINEAGE_TRUNCATED;
+use crate::value::Value;
+
+/// The origin of at least one item.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Causes {
+    /// The latest item in event time, without a value, and with the lineage, taints and labels of all.
+    latest: Item,
+    /// Whether the parents are one range for each source.
+    is_wide: bool,
+}
+
+impl Causes {
+    fn of(mut item: Item) -> Self {
+        if item.lineage.parents.is_empty() {
+            item.lineage.parents = vec![item.id.range()];
+        }
+        Self {
+            latest: item.made(),
+            is_wide: false,
+        }
+    }
+
+    fn widen(&mut self) {
+        self.is_wide = true;
+        self.latest.mark(LINEAGE_TRUNCATED);
+        for range in std::mem::take(&mut self.latest.lineage.parents) {
+            self.add_parents(range);
+        }
+    }
+
+    fn add_parents(&mut self, new: ParentRange) {
+        if !self.is_wide {
+            if add_range(&mut self.latest.lineage.parents, new) {
+                return;
+            }
+            self.widen();
+        }
+        let parents = &mut self.latest.lineage.parents;
+        let source = |range: &ParentRange| (range.producer, range.incarnation, range.route);
+        if let Some(range) = parents.iter_mut().find(|at| source(at) == source(&new)) {
+            range.first = range.first.min(new.first);
+            range.last = range.last.max(new.last);
+        } else if parents.len() < PARENT_RANGES_MAX {
+            parents.push(new);
+        }
+    }
+
+    /// Add an item without a value, whose time is its event time.
+    fn add(&mut self, mut item: Item) {
+        if item.lineage.parents.is_empty() {
+            self.add_parents(item.id.range());
+        }
+        for range in &item.lineage.parents {
+            self.add_parents(*range);
+        }
+        self.latest.inherit(&item);
+        if item.time >= self.latest.time {
+            let (all, trace) = (&mut *self.latest, item.lineage.trace);
+            item.lineage = std::mem::take(&mut all.lineage);
+            item.labels = std::mem::take(&mut all.labels);
+            item.taints = all.taints;
+            if item.lineage.mixed {
+                item.lineage.trace = trace;
+            }
+            self.latest = item.made();
+        }
+    }
+}
+
+/// At least one item, summed up.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Summary {
+    causes: Causes,
+    partials: Partials,
+    /// How many items it holds one by one.
+    pub(super) held: usize,
+}
+
+impl Summary {
+    /// Sum up an item. Its time is its event time, and its value is the input of the content.
+    pub(super) fn of(content: &Content, mut item: Item) -> Self {
+        let mut partials = content.begin();
+        let input = std::mem::take(&mut item.value);
+        content.push(&mut partials, item.time, &input);
+        Self {
+            causes: Causes::of(item),
+            partials,
+            held: content.keeps_all().into(),
+        }
+    }
+
+    /// Add such an item.
+    pub(super) fn add(&mut self, content: &Content, mut item: Item) {
+        let input = std::mem::take(&mut item.value);
+        content.push(&mut self.partials, item.time, &input);
+        self.causes.add(item);
+        self.held += usize::from(content.keeps_all());
+    }
+
+    /// Add rows of a chunk that are sorted by time, like `add`. There must be at least one.
+    pub(super) fn add_rows(
+        summary: Option<Self>,
+        content: &Content,
+        chunk: &Chunk,
+        numbers: &[Numbers],
+        rows: Range<usize>,
+    ) -> Self {
+        let first = chunk.item_with(rows.start, Value::None);
+        let mut summary = match summary {
+            Some(mut summary) => {
+                summary.causes.add(first);
+                summary
+            }
+            None => Self {
+                causes: Causes::of(first),
+                partials: content.begin(),
+                held: 0,
+            },
+        };
+        content.push_rows(&mut summary.partials, chunk, numbers, &rows);
+        summary.held += rows.len() * usize::from(content.keeps_all());
+        let (causes, last) = (&mut summary.causes, rows.end - 1);
+        // The rows between the first and the last add only their parents: all rows have the same taints, and each has
+        // its own trace.
+        let between = rows.start + 1..last;
+        if chunk.plain().is_some() && !between.is_empty() {
+            causes.add_parents(ParentRange {
+                last: chunk.ids.at(last - 1).seq,
+                ..chunk.ids.at(between.start).range()
+            });
+        } else if let Parents::Own = chunk.parents {
+            between.for_each(|row| causes.add_parents(chunk.ids.at(row).range()));
+        } else {
+            let ranges = between.flat_map(|row| chunk.ranges(row));
+            ranges.for_each(|range| causes.add_parents(range));
+        }
+        if last > rows.start {
+            causes.add(chunk.item_with(last, Value::None));
+        }
+        summary
+    }
+
+    /// Add the summary of later items.
+    pub(super) fn join(&mut self, content: &Content, later: &Self) {
+        if later.causes.is_wide && !self.causes.is_wide {
+            self.causes.widen();
+        }
+        self.causes.add(later.causes.latest.clone());
+        content.join(&mut self.partials, &later.partials);
+        self.held += later.held;
+    }
+
+    /// Return the result, whose parents are the items.
+    pub(super) fn result(self, content: &Content) -> Result<Item, Fault> {
+        let mut item = self.causes.latest;
+        if item.lineage.mixed {
+            item.lineage.causality = item.id;
+        }
+        Ok(item.with(content.result(self.partials)?))
+    }
+}
