@@ -113,7 +113,7 @@ class Route(RouteBase, Generic[T]):
         :raises WiringError: if there are more or fewer, or one cannot be a part of a route
         """
         placeholders = self.addr.placeholders
-        if len(names) != len(placeholders) or not all(isinstance(name, str) for name in names):
+        if len(names) != len(placeholders) or not all(isinstance(name, str) for name in names):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise WiringError(
                 f"{self.text} has {len(placeholders)} placeholders, which {names!r} do not fill",
                 fix="pass one text for each",
@@ -198,7 +198,7 @@ def route(
 ) -> Route[Any]: ...
 
 
-def route(
+def route(  # pyright: ignore[reportInconsistentOverload]
     *path: Any,
     schema: Any = None,
     keep: Duration | None = None,

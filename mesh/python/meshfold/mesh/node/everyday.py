@@ -7,10 +7,10 @@ import contextlib
 import signal
 import threading
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack
 
 from meshfold.core import Event, Graph, Pipeline, Route, Stream, SystemClock
 from meshfold.core.durations import Duration, to_seconds
@@ -18,17 +18,15 @@ from meshfold.core.errors import TransportTimeout, WiringError, WouldBlock
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.registry import Action
-from meshfold.core.model.route import check_route
+from meshfold.core.model.route import Contract, check_route
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live.base import LEVELS, Bridge, Level
 from meshfold.mesh.node.declaring import Declares
 from meshfold.mesh.node.pipes import Pipes, is_private
-from meshfold.mesh.node.work_outputs import WorkOutputs
+from meshfold.mesh.node.running import run_node
 from meshfold.mesh.telemetry.app_spans import active_traceparent
 
 if TYPE_CHECKING:
-    from meshfold.mesh.node.apps.runner import App
-    from meshfold.mesh.node.node import Node
     from meshfold.mesh.node.session import Session
 
 __all__ = ("Everyday",)
@@ -39,7 +37,7 @@ T = TypeVar("T")
 ANNOUNCE_S: Final = 2.0
 
 
-class Everyday(Declares):
+class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
     """A base of `Node`."""
 
     def __init__(self) -> None:
@@ -48,8 +46,7 @@ class Everyday(Declares):
         self._bridging = threading.Lock()
         #: have the streams of durable routes, and nothing else
         self._tail_graphs: dict[str, Graph] = {}
-        self._pipes = Pipes(self._node, self._read_live)
-        self._work_outputs = WorkOutputs()
+        self._pipes: Pipes | None = None
 
     @abstractmethod
     def _connected(self) -> Session | None:
@@ -60,8 +57,21 @@ class Everyday(Declares):
         """Return whether a part has failed after the start, and has ended the node."""
 
     @property
-    def _node(self) -> Node:
-        return cast("Node", self)
+    @abstractmethod
+    def graph(self) -> Graph:
+        """The local graph."""
+
+    @abstractmethod
+    def share(self, r: Route[Any], *, contract: Contract | None = None) -> Bridge:
+        """See `Node.share`."""
+
+    @abstractmethod
+    def read(self, r: Route[Any], *, since: datetime | None = None) -> Bridge:
+        """See `Node.read`."""
+
+    def _shared(self, r: Route[Any], contract: Contract | None = None) -> Bridge:
+        with self._bridging:
+            return self._running().shared(r) or self.share(r, contract=contract)
 
     def publish(
         self,
@@ -89,8 +99,7 @@ class Everyday(Declares):
         session = self._running()
         check_route(r)
         timeout_s = to_seconds(timeout, "timeout")
-        with self._bridging:
-            bridge = session.shared(r) or self._node.share(r)
+        bridge = self._shared(r)
         is_stored = session.store.shared(r.address) is not None
         if until is not None:
             check_choice("until", until, LEVELS)
@@ -130,7 +139,7 @@ class Everyday(Declares):
         """
         since_ns = SystemClock.wall_ns()
         has_history = check_route(r).contract in ("at_least_once", "effectively_once")
-        graph = self._tail_graph(r) if has_history else self._node.graph
+        graph = self._tail_graph(r) if has_history else self.graph
         is_latest = r.contract == "latest"
         stream = graph.stream(r, replay_latest=is_latest, capacity=capacity, overflow="drop_oldest")
         if not r.is_durable:
@@ -161,17 +170,9 @@ class Everyday(Declares):
             if is_private(r) or session.bridges.is_read(r.address):
                 return
             if r.is_durable:
-                self._node.read(r)
+                self.read(r)
             else:
-                self._read_live(session, r, lambda: self._node.read(r, since=_instant(since_ns)))
-
-    def _read_live(self, session: Session, r: Route[Any], read_stored: Callable[[], Bridge]) -> Bridge:
-        """Read a route live. If it turns out to be the output of a work, call the function to read it from the store."""
-        bridge = self._work_outputs.replaced(r.address)
-        if bridge is None:
-            bridge = session.bridge_factory.read(r)
-            self._work_outputs.watch(session, bridge, read_stored)
-        return bridge
+                session.work_outputs.read(r, lambda: self.read(r, since=_instant(since_ns)))
 
     def _is_retained(self, since_ns: int, event: Event[Any]) -> bool:
         """Whether an event is an older value that the bridge has fetched when it began. No other is judged by a clock."""
@@ -189,12 +190,25 @@ class Everyday(Declares):
         Its end raises `GrantDenied` if this node may not read an input or publish an output, and `WiringError` if results would
         be published twice.
         """
-        return Pipeline(self._node.graph, check_route(r), ends=self._connect_pipeline)
+        return Pipeline(self.graph, check_route(r), ends=self._connect_pipeline)
 
     def _connect_pipeline(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
-        self._declare("a pipeline", lambda session: self._pipes.connect(session, inputs, outputs))
+        self._declare("a pipeline", lambda session: self._pipes_of(session).connect(inputs, outputs))
 
-    def run(self, app: App | None = None) -> None:
+    def _pipes_of(self, session: Session) -> Pipes:
+        with self._bridging:
+            self._pipes = self._pipes or Pipes(
+                session.me,
+                session.trust,
+                session.bridges,
+                session.work_outputs,
+                session.scope,
+                self._shared,
+                self.read,
+            )
+            return self._pipes
+
+    def run(self, app: Callable[[Self, asyncio.Event], Awaitable[None]] | None = None) -> None:
         """Enter the node, and run it until SIGTERM, SIGHUP or Ctrl-C. Call it in the main thread, outside an event loop.
 
         At the end the node sends what is queued, and tells the mesh that it leaves.
@@ -204,9 +218,7 @@ class Everyday(Declares):
         :raises MeshfoldError: as entering the node does. An exception of the app is raised, too, after the node has stopped. The
             mesh then reports that the node has failed
         """
-        from meshfold.mesh.node.apps.runner import load_app, run_node
-
-        asyncio.run(run_node(self._node, app or load_app(None, [])))
+        asyncio.run(run_node(self, app))
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncGenerator[None]:
@@ -217,7 +229,7 @@ class Everyday(Declares):
         :param app: the application, which is not used
         """
         try:
-            async with self._node:
+            async with self:
                 yield
         finally:
             if self._has_failed() and callable(signal.getsignal(signal.SIGTERM)):

@@ -381,7 +381,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory):
             is_plain = (name, since, site) == (None, None, None)
             if is_plain and not r.is_durable:
                 read_stored = partial(self.read, r, contract="at_least_once")
-                return self._declare(what, lambda session: self._read_live(session, r, read_stored))
+                return self._declare(what, lambda session: session.work_outputs.read(r, read_stored))
             contract = r.contract if is_plain and r.contract != "effectively_once" else "at_least_once"
         if contract == "at_most_once" and (name, since, site) == (None, None, None):
             return self._declare(what, lambda session: session.bridge_factory.read(r))

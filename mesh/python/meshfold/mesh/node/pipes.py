@@ -9,17 +9,19 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from meshfold.core import Route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
+from meshfold.core.model.route import Contract
 from meshfold.mesh.live import Bridge
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.node.work_outputs import WorkOutputs
 from meshfold.mesh.protocol.replicas import member_of
-
-if TYPE_CHECKING:
-    from meshfold.mesh.node.node import Node
-    from meshfold.mesh.node.session import Session
 
 __all__ = ("Pipes", "is_private")
 
@@ -45,44 +47,56 @@ def _has_history(route: Route[Any]) -> bool:
 class Pipes:
     """The ends of the pipelines of one node.
 
-    :param read_live: reads a route live, and calls its function if that is the output of a work
+    :param share: shares a route with a contract, unless it is shared
+    :param read: `Node.read`
     """
 
     def __init__(
-        self, node: Node, read_live: Callable[[Session, Route[Any], Callable[[], Bridge]], Bridge]
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        bridges: Bridges,
+        work_outputs: WorkOutputs,
+        scope: Scope,
+        share: Callable[[Route[Any], Contract | None], Bridge],
+        read: Callable[..., Bridge],
     ) -> None:
-        self._read_live = read_live
-        self._node = node
+        self._me = me
+        self._trust = trust
+        self._bridges = bridges
+        self._work_outputs = work_outputs
+        self._scope = scope
+        self._share = share
+        self._read_route = read
         self._lock = threading.RLock()
         #: by address: the outputs, the inputs that are not read yet, and the readers that save no position
         self._written: set[str] = set()
         self._waiting: dict[str, _Input] = {}
         self._unsaved: dict[str, Bridge] = {}
 
-    def connect(self, session: Session, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
+    def connect(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
         """Share the outputs of a pipeline now, and read its inputs soon. Raises as `Pipeline.into` of `Node.pipe`."""
         with self._lock:
             shared = [route for route in outputs if not is_private(route)]
             read = [route for route in inputs if not is_private(route) and route.address not in self._written]
-            if shared and read and member_of(session.me.name) != session.me.name:
+            if shared and read and member_of(self._me.name) != self._me.name:
                 raise WiringError(
                     f"each replica would publish every result on {shared[0].text}",
                     fix="install the pipeline in a `node.singleton`, which runs in one of them",
                     item=shared[0].text,
                 )
             for route in read:
-                session.trust.require(Action.META_READ, route)
+                self._trust.require(Action.META_READ, route)
                 if outputs:
                     self._require_position(route)
             for route in shared:
-                if session.shared(route) is None:
-                    self._node.share(route, contract="effectively_once" if _has_history(route) else None)
+                self._share(route, "effectively_once" if _has_history(route) else None)
             self._written.update(route.address for route in outputs)
             for route in read:
                 known = self._waiting.get(route.address)
                 if known is None or outputs:
                     self._waiting[route.address] = _Input(route, bool(outputs))
-        session.scope.call_soon_threadsafe(lambda: self._read(session))
+        self._scope.call_soon_threadsafe(self._read)
 
     def _require_position(self, route: Route[Any]) -> None:
         readers = (reader for reader in self._unsaved.values() if reader.state != "closed")
@@ -93,24 +107,24 @@ class Pipes:
                 item=route.text,
             )
 
-    def _read(self, session: Session) -> None:
+    def _read(self) -> None:
         with self._lock:
             # A route with placeholders comes first, because its reader also brings the routes that match.
             waiting = sorted(self._waiting.values(), key=lambda wanted: -len(wanted.route.placeholders))
             self._waiting = {}
-            for route, _ in () if session.scope.closing else waiting:
-                if route.address in self._written or session.bridges.is_read(route.address):
+            for route, _ in () if self._scope.closing else waiting:
+                if route.address in self._written or self._bridges.is_read(route.address):
                     continue
                 resumes = any(other.resumes and route.addr.covers(other.route.addr) for other in waiting)
                 if _has_history(route):
                     self._read_stored(route, resumes)
                 elif route.is_durable:
-                    self._node.read(route)
+                    self._read_route(route)
                 else:
-                    self._read_live(session, route, partial(self._read_stored, route, resumes))
+                    self._work_outputs.read(route, partial(self._read_stored, route, resumes))
 
     def _read_stored(self, route: Route[Any], resumes: bool) -> Bridge:
         if resumes:
-            return self._node.read(route, contract="effectively_once", name=READER)
-        self._unsaved[route.address] = self._node.read(route, contract="at_least_once")
+            return self._read_route(route, contract="effectively_once", name=READER)
+        self._unsaved[route.address] = self._read_route(route, contract="at_least_once")
         return self._unsaved[route.address]

@@ -50,6 +50,7 @@ from meshfold.mesh.node.reporter import Reporter
 from meshfold.mesh.node.retained_search import answer_event_search
 from meshfold.mesh.node.route_tables import RouteTables
 from meshfold.mesh.node.span_attributes import span_attributes
+from meshfold.mesh.node.work_outputs import WorkOutputs
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.credentials import Credentials
 from meshfold.mesh.presence.discovery import Discovery
@@ -371,10 +372,37 @@ class Session:
     def calls(self) -> Calls:
         """The calls that this node serves and makes."""
         from meshfold.mesh.node.calls import Calls
+        from meshfold.mesh.rpc.call_client import CallClient
 
+        recorder = self.records.recorder
+        make_client = partial(
+            CallClient,
+            self.me,
+            self.trust,
+            self.connection,
+            recorder,
+            self.requester,
+            self.responder,
+            seek_owner=self.presence.discovery.seek_owner,
+        )
+        made = Calls(self.me, self.trust, recorder, self.bridge_factory, self._stages.calls, make_client)
         # Two threads may be the first to ask.
-        calls: Calls = vars(self).setdefault("calls", Calls(self, self._stages.calls))
+        calls: Calls = vars(self).setdefault("calls", made)
         return calls
+
+    @cached_property
+    def work_outputs(self) -> WorkOutputs:
+        """The plain reads, which may turn out to be of the output of a work."""
+        made = WorkOutputs(
+            self.me,
+            self.bridges,
+            self.bridge_factory,
+            self.policy_sync,
+            self.voter_client,
+            self.handler_scope,
+        )
+        outputs: WorkOutputs = vars(self).setdefault("work_outputs", made)
+        return outputs
 
     def shared(self, route: Route[Any]) -> Bridge | None:
         """Return the open bridge that shares a route. For a route that is declared as durable, only one that stores it."""

@@ -1,11 +1,10 @@
-"""Runs a node with an app until SIGTERM. An app is built in, or an `async def app(node, stop)` of the user."""
+"""The apps that a node can run. An app is built in, or an `async def app(node, stop)` of the user."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import inspect
-import signal
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
@@ -15,6 +14,7 @@ from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.base.user_modules import import_user_module
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.apps.host_sampler import Sampler, routes_of
+from meshfold.mesh.node.running import run_node
 from meshfold.mesh.protocol.route_rows import ONLY_MAX, AskRows
 
 __all__ = ("App", "load_app", "run_node")
@@ -95,41 +95,3 @@ def load_app(name: str | None, read: list[str]) -> App:
     if not inspect.iscoroutinefunction(app):
         raise ConfigError(f"{name} is not an `async def app(node, stop)`", item="app")
     return app  # type: ignore[no-any-return]
-
-
-async def run_node(
-    node: Node,
-    app: App,
-    *,
-    on_ready: Callable[[Node], Awaitable[None]] | None = None,
-    stop: asyncio.Event | None = None,
-) -> None:
-    """Run a node and its app until SIGTERM, SIGINT or SIGHUP. Then flush the bridges and stop.
-
-    A signal also ends a start that waits for the server.
-
-    :param on_ready: called when the node is connected
-    :raises MeshfoldError: as entering the node does, or as the app does
-    """
-    stop = stop or asyncio.Event()
-    loop = asyncio.get_running_loop()
-    starting = asyncio.current_task()
-
-    def end() -> None:
-        if starting is not None and not stop.is_set():
-            starting.cancel()
-        stop.set()
-
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        loop.add_signal_handler(number, end)
-    try:
-        async with node:
-            starting = None
-            if on_ready is not None:
-                await on_ready(node)
-            await app(node, stop)
-            await stop.wait()
-    except asyncio.CancelledError:
-        if starting is None or not stop.is_set():
-            raise
-        starting.uncancel()
