@@ -262,7 +262,7 @@ class _Shuffle(Task):
         for number, (count, packed) in enumerate(self._split(given, events)):
             if count:
                 self._send(number, route.address, described(route, packed))
-        self._progress.note(route, events)
+        self._progress.note(given, events)
         self._tell_progress()
 
     def _send(self, number: int, address: str, body: bytes) -> None:
@@ -317,6 +317,7 @@ class _Partition(OperatorsTask):
     def __init__(self, context: TaskContext, wiring: OperatorWiring) -> None:
         super().__init__(context, wiring)
         self._inputs = RouteFinder(wiring.inputs)
+        self._timed = {route.address: route for route in wiring.timed_inputs}
         self._version = _version_of(wiring)
         #: what the shuffle had sent here with the batch in hand
         self._offset = self._counters["offset"]
@@ -335,8 +336,8 @@ class _Partition(OperatorsTask):
 
     def _hear(self, progress: list[Reached]) -> None:
         for address, producer, incarnation, time in progress:
-            if address in self._inputs:
-                tell_progress(self._graph, self._inputs[address], producer, incarnation, time)
+            if address in self._timed:
+                tell_progress(self._graph, self._timed[address], producer, incarnation, time)
 
     def _pieces(self, address: str, body: bytes) -> list[Piece]:
         if address in _CLEARINGS:
