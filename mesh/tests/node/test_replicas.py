@@ -77,8 +77,35 @@ async def test_one_replica_handles_each_event_and_the_outbox_of_a_killed_one_is_
     await mesh.advance(15)
     assert not (await mesh.status()).problems
     assert (await mesh.restart(handling)).id == handling.id
+
+
+async def test_one_replica_runs_a_pipeline_and_the_next_continues_with_its_state(mesh: SimulatedMesh) -> None:
+    async def shop_app(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(PRICES).scan(mf.sum_()).map(lambda total: note(node, total)).into(ORDERS)
+
+    def note(node: mf.Node, total: int) -> int:
+        running.append(node)
+        return total
+
+    running: list[mf.Node] = []
+    totals: list[int] = []
+    _, office = await mesh.start(shop_app, "office")
+    await add_workers(mesh)
+    await mesh.start("first", "second")
+    office.pipe(ORDERS).observe(totals.append)
+    await office.publish(PRICES, 1, until="stored")
+    await mesh.until(lambda: bool(totals))
+    (first,) = running
+    mesh.kill(first)
+    await office.publish(PRICES, 2, until="stored")
+    await mesh.until(lambda: len(totals) > 1)
+    assert totals == [1, 3]
+    other = running[-1]
+    assert other is not first
+    private = mf.route("shop/sales/steps", int, layer="internal")
+    other.pipe(PRICES).into(private)
     with pytest.raises(WiringError, match="each replica"):
-        other.pipe(PRICES).into(ORDERS)
+        other.pipe(private).into(ORDERS)
 
 
 @pytest.mark.soak

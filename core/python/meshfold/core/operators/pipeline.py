@@ -21,7 +21,7 @@ from meshfold.core.operators.engine_spec import (
 )
 from meshfold.core.operators.expressions import Aggregate, Expr, field
 from meshfold.core.operators.join_methods import JoinMethods
-from meshfold.core.operators.operator import Installed, Operator, install
+from meshfold.core.operators.operator import Installed, Operator
 from meshfold.core.operators.stage import (
     EachKey,
     Port,
@@ -510,4 +510,4 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
             plan.add(stage)
         spec = plan.finish(name, self._label, sink, exclusive=exclusive)
         installed = Installed(spec, tuple(plan.routes), plan.functions, observer, reader, queue)
-        return connected(Operator(self._graph, install(self._graph, installed)), installed, self._ends)
+        return connected(self._graph, installed, self._ends)

@@ -7,7 +7,7 @@ import contextlib
 import signal
 import threading
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack
@@ -19,6 +19,7 @@ from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.registry import Action
 from meshfold.core.model.route import Contract, check_route
+from meshfold.core.operators.ends import MovableOperator
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live.base import LEVELS, Bridge, Level
 from meshfold.mesh.node.declaring import Declares
@@ -55,6 +56,10 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
     @abstractmethod
     def _has_failed(self) -> bool:
         """Return whether a part has failed after the start, and has ended the node."""
+
+    @abstractmethod
+    def _run_pipeline(self, session: Session, operator: MovableOperator) -> None:
+        """Connect the ends of a pipeline."""
 
     @property
     @abstractmethod
@@ -186,14 +191,15 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         With `into`, durable inputs are read effectively once: after a restart it continues with its state, and stores no result
         twice. With another end they are read from their first stored event. An input that this node reads already, or that
         another of its pipelines writes, is used as it is. Install all pipelines of a route together, best before the node is entered.
+        Of several replicas, one at a time runs the pipelines that end with `into`.
 
         Its end raises `GrantDenied` if this node may not read an input or publish an output, and `WiringError` if results would
         be published twice.
         """
-        return Pipeline(self.graph, check_route(r), ends=self._connect_pipeline)
+        return Pipeline(self.graph, check_route(r), ends=self._declare_pipeline)
 
-    def _connect_pipeline(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
-        self._declare("a pipeline", lambda session: self._pipes_of(session).connect(inputs, outputs))
+    def _declare_pipeline(self, operator: MovableOperator) -> None:
+        self._declare("a pipeline", lambda session: self._run_pipeline(session, operator))
 
     def _pipes_of(self, session: Session) -> Pipes:
         with self._bridging:

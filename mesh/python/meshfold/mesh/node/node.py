@@ -53,10 +53,12 @@ from meshfold.mesh.rpc.write_client import WriteAnswer
 from meshfold.mesh.telemetry import TelemetrySettings
 
 if TYPE_CHECKING:
+    from meshfold.core.operators.ends import MovableOperator
     from meshfold.mesh.live.handler_spec import HandlerSpec
     from meshfold.mesh.node.administration import Administration
     from meshfold.mesh.node.network_host import NetworkHost
     from meshfold.mesh.node.replica import ReplicaProcess
+    from meshfold.mesh.node.shared_handlers import NodeBeside
     from meshfold.mesh.store.options import ReadOptions
     from meshfold.mesh.transport import Login
 
@@ -147,10 +149,19 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory):
 
     @staticmethod
     @contextlib.asynccontextmanager
-    async def _run_beside(name: str, context: Context, **options: Any) -> AsyncGenerator[Session]:
+    async def _run_beside(name: str, context: Context, **options: Any) -> AsyncGenerator[NodeBeside]:
         """Run a further node in this event loop."""
+        from meshfold.mesh.node.shared_handlers import NodeBeside
+
         async with Node(name, context, **options) as node:
-            yield node._running()
+            yield NodeBeside(node._running(), node._pipes_of(node._running()))
+
+    def _run_pipeline(self, session: Session, operator: MovableOperator) -> None:
+        pipes = self._pipes_of(session)
+        if self._replica is not None and pipes.must_run_once(operator.inputs, operator.outputs):
+            self._replica.handlers.add_pipeline(session, operator)
+        else:
+            pipes.connect(operator.inputs, operator.outputs)
 
     def _run_handler(
         self,

@@ -21,7 +21,6 @@ from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.node.work_outputs import WorkOutputs
-from meshfold.mesh.protocol.replicas import member_of
 
 __all__ = ("Pipes", "is_private")
 
@@ -74,17 +73,31 @@ class Pipes:
         self._waiting: dict[str, _Input] = {}
         self._unsaved: dict[str, Bridge] = {}
 
+    def must_run_once(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> bool:
+        """Return whether each replica would publish the same results of a pipeline.
+
+        :raises GrantDenied: if so, and this node may not read an input
+        :raises WiringError: if so, and an input stays in this process
+        """
+        private = [route for route in inputs if is_private(route)]
+        is_own = len(private) == len(inputs) and self._written.isdisjoint(route.address for route in inputs)
+        if is_own or all(map(is_private, outputs)):
+            return False
+        if private:
+            raise WiringError(
+                f"each replica has its own {private[0].text}, and would publish every result on {outputs[0].text}",
+                fix="make it one pipeline whose inputs are routes of the mesh",
+                item=private[0].text,
+            )
+        for route in inputs:
+            self._trust.require(Action.META_READ, route)
+        return True
+
     def connect(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
         """Share the outputs of a pipeline now, and read its inputs soon. Raises as `Pipeline.into` of `Node.pipe`."""
         with self._lock:
             shared = [route for route in outputs if not is_private(route)]
             read = [route for route in inputs if not is_private(route) and route.address not in self._written]
-            if shared and read and member_of(self._me.name) != self._me.name:
-                raise WiringError(
-                    f"each replica would publish every result on {shared[0].text}",
-                    fix="install the pipeline in a `node.singleton`, which runs in one of them",
-                    item=shared[0].text,
-                )
             for route in read:
                 self._trust.require(Action.META_READ, route)
                 if outputs:

@@ -36,7 +36,7 @@ from meshfold.mesh.member.enrolment.replica_folder import (
     try_lock,
 )
 from meshfold.mesh.member.enrolment.restart_state import RestartState
-from meshfold.mesh.node.shared_handlers import SharedHandlers
+from meshfold.mesh.node.shared_handlers import NodeBeside, SharedHandlers
 from meshfold.mesh.protocol.replicas import REPLICA_ADMIT, AdmitReplica, replica_name
 from meshfold.security.replica import ReplicaKeys
 
@@ -65,7 +65,7 @@ class ReplicaProcess:
         self,
         member: Enrolment,
         context: Context,
-        run_node: Callable[..., AbstractAsyncContextManager[Session]],
+        run_node: Callable[..., AbstractAsyncContextManager[NodeBeside]],
     ) -> None:
         self.member = member.identity.name
         self._member_pub = member.identity.node_pub
@@ -105,7 +105,7 @@ class ReplicaProcess:
     async def _have_admitted(self) -> None:
         keys = self.folder.keys
         request = AdmitReplica(*ReplicaKeys.of(keys, self._member_pub))
-        async with self._run_node(self.member, self._member_context, quiet=True, stays=False) as session:
+        async with self._run_node(self.member, self._member_context, quiet=True, stays=False) as (session, _):
             answer = await session.voter_client.ask(REPLICA_ADMIT, request)
         document = msgspec.msgpack.decode(answer.document, type=JoinDocument)
         with as_config_error("save a new replica"):
@@ -140,7 +140,7 @@ class ReplicaProcess:
 
     async def _visit(self, name: str, context: Context, on_sent: Callable[[], Any]) -> None:
         """A long backlog takes several visits. Between them, a process that has claimed the folder can start."""
-        async with self._run_node(name, context, stays=False) as session:
+        async with self._run_node(name, context, stays=False) as (session, _):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(VISIT_S):
                     await session.store.wait_for_earlier_outboxes()

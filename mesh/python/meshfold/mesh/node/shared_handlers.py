@@ -1,4 +1,4 @@
-"""`SharedHandlers`: runs the handlers of a member in one of its replicas at a time.
+"""`SharedHandlers`: runs the handlers of a member, and its pipelines that publish, in one of its replicas at a time.
 
 The replica that gets the lock also runs the member itself as a node, and gives it the handlers. So positions and dead letters stay in
 the member's folder and under its name, whichever process has them, and also if the member runs without replicas.
@@ -13,31 +13,40 @@ import inspect
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
-from meshfold.core import Route
+from meshfold.core import Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import Backoff
 from meshfold.core.errors import MeshfoldError, WiringError
 from meshfold.core.model.registry import Action
+from meshfold.core.operators.ends import MovableOperator
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.base.supervised import State
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.handler_spec import HandlerSpec
 from meshfold.mesh.member.enrolment.replica_folder import replica_lock, try_lock
+from meshfold.mesh.node.pipes import Pipes
 from meshfold.mesh.store.lazy_store import LazyStore
 from meshfold.mesh.store.options import ReadOptions
 
 if TYPE_CHECKING:
     from meshfold.mesh.node.session import Session
 
-__all__ = ("SharedHandlers",)
+__all__ = ("NodeBeside", "SharedHandlers")
 
 #: Seconds between two attempts to take the handlers over.
 LOOK_S: Final = 0.5
 #: Looks after which it is a problem that the other replica does not run a handler.
 MISSED_MAX: Final = 20
 BACKOFF: Final = Backoff(1.0, 10.0)
+
+
+class NodeBeside(NamedTuple):
+    """A further node that a replica runs."""
+
+    session: Session
+    pipes: Pipes
 
 
 class _Finishing:
@@ -108,28 +117,69 @@ class _SharedHandler(Bridge):
             await self._run.close()
 
 
+class _SharedPipeline:
+    """A pipeline as one replica has it. It waits in a graph without events while another replica runs the handlers."""
+
+    def __init__(self, operator: MovableOperator, scope: Scope) -> None:
+        self.operator = operator
+        self._scope = scope
+        self._member: NodeBeside | None = None
+        operator.move_to(Graph())
+
+    def run_on(self, member: NodeBeside) -> None:
+        """Run as the member, unless it does that already."""
+        operator = self.operator
+        if member is not self._member:
+            try:
+                operator.move_to(member.session.me.graph)
+                member.pipes.connect(operator.inputs, operator.outputs)
+            except MeshfoldError as error:
+                operator.move_to(Graph())
+                self._scope.report(operator.name, f"the pipeline {operator.name} does not run: {error}")
+            else:
+                self._member = member
+                self._scope.clear(operator.name)
+
+
 class SharedHandlers:
-    """The handlers that one replica has declared.
+    """The handlers and publishing pipelines that one replica has declared.
 
     :param replicas: the folder of the replicas
     :param run_member: runs the member as a node
     """
 
     def __init__(
-        self, replicas: Path, run_member: Callable[[], AbstractAsyncContextManager[Session]]
+        self, replicas: Path, run_member: Callable[[], AbstractAsyncContextManager[NodeBeside]]
     ) -> None:
         self._lock = replica_lock(replicas, "handling")
         self._list = replicas / "handlers"
         self._run_member = run_member
         #: by `NAME of ROUTE`
         self._handlers: dict[str, _SharedHandler] = {}
+        self._pipelines: list[_SharedPipeline] = []
         self._scope: Scope | None = None
         self._missed = 0
 
     @property
     def are_declared(self) -> bool:
-        """Whether this replica has a handler."""
-        return bool(self._handlers)
+        """Whether this replica has a handler or such a pipeline."""
+        return bool(self._keys())
+
+    def _keys(self) -> list[str]:
+        operators = (pipeline.operator for pipeline in self._pipelines)
+        return [*self._handlers, *(operator.name for operator in operators if not operator.is_removed)]
+
+    def add_pipeline(self, replica: Session, operator: MovableOperator) -> None:
+        """Take a pipeline out of the graph of its replica."""
+        self._pipelines.append(_SharedPipeline(operator, self._scope_in(replica)))
+
+    def _scope_in(self, replica: Session) -> Scope:
+        is_first = self._scope is None
+        scope = self._scope = self._scope or replica.handler_scope.child("shared handlers")
+        if is_first:
+            scope.defer(self._lock.release)
+            scope.call_soon_threadsafe(lambda: self._begin(scope))
+        return scope
 
     def add(
         self,
@@ -149,13 +199,8 @@ class SharedHandlers:
         finishing = dataclasses.replace(
             spec, function=lambda argument: _Finishing(spec.function(argument), replica.store)
         )
-        is_first = self._scope is None
-        scope = self._scope = self._scope or replica.handler_scope.child("shared handlers")
-        if is_first:
-            scope.defer(self._lock.release)
-            scope.call_soon_threadsafe(lambda: self._begin(scope))
         handler = self._handlers[key] = _SharedHandler(
-            scope,
+            self._scope_in(replica),
             route,
             lambda member: member.run_handler(route, finishing, options, is_durable=is_durable),
             lambda: self._remove(key),
@@ -179,10 +224,15 @@ class SharedHandlers:
         async with self._run_member() as member:
             scope.clear("handling")
             while True:
+                for pipeline in list(self._pipelines):
+                    if pipeline.operator.is_removed:
+                        self._pipelines.remove(pipeline)
+                    else:
+                        pipeline.run_on(member)
                 for handler in list(self._handlers.values()):
-                    handler.run_on(member)
-                if listed != list(self._handlers):
-                    listed = list(self._handlers)
+                    handler.run_on(member.session)
+                if listed != self._keys():
+                    listed = self._keys()
                     with contextlib.suppress(OSError):
                         await asyncio.to_thread(write_private, self._list, "\n".join(listed).encode())
                 await asyncio.sleep(LOOK_S)
@@ -196,12 +246,10 @@ class SharedHandlers:
         listed: list[str] = []
         with contextlib.suppress(OSError):
             listed = self._list.read_text().split("\n")
-        missing = [key for key in list(self._handlers) if key not in listed]
+        missing = [key for key in self._keys() if key not in listed]
         self._missed = self._missed + 1 if missing else 0
         if self._missed < MISSED_MAX:
             scope.clear("other handlers")
         else:
-            what = (
-                f"the handler {missing[0]} does not run, because the replica that runs the handlers lacks it"
-            )
+            what = f"{missing[0]} does not run, because the replica that runs the handlers lacks it"
             scope.report("other handlers", f"{what}: run the same program in all replicas")
