@@ -30,10 +30,12 @@ NEEDS_MESH = {
     "20_takeover",
     "29_dashboard",
     "25_network_on_two_nodes",
+    "33_fleet",
+    "34_history",
     "35_shop",
 }
 NEEDS_JAEGER = {"05_a_trace_in_jaeger"}
-SLOW = {"36_tests", "30_work_queue", "31_surviving_aggregation", "32_offline_site"}
+SLOW = {"33_fleet", "34_history", "36_tests", "30_work_queue", "31_surviving_aggregation", "32_offline_site"}
 #: They start web servers with several workers.
 SOAK = {"35_shop"}
 EXAMPLES = sorted(path.name for path in HERE.iterdir() if re.match(r"\d\d_", path.name))

@@ -1,0 +1,34 @@
+"""A tracker saves the positions of all vehicles, also of new ones, and reports those that fall silent. Needs: a running `meshfold up`."""
+
+import asyncio
+from dataclasses import dataclass
+
+import meshfold as mf
+
+
+@dataclass
+class Position:
+    km: float
+
+
+positions = mf.route("{vehicle}/gps/position", Position, keep="1d")
+tracker = mf.Node.open("tracker")
+news = asyncio.Queue[str]()
+
+
+@tracker.on(positions, concurrency=20, retry=mf.Retry(5))
+async def save(event: mf.Event[Position]) -> None:
+    await news.put(f"{event.key} is at {event.value.km} km")  # await db.insert(...)
+
+
+async def main() -> None:
+    silent = tracker.pipe(positions).silent_for("1s").map(mf.key).stream()
+    async with tracker:
+        for vehicle in ("truck-1", "truck-2"):
+            async with mf.Node.open(vehicle) as truck:
+                await truck.publish(positions.of(vehicle), Position(12.5))
+                print(await news.get())
+            print(await anext(silent), "is silent")
+
+
+asyncio.run(main())
