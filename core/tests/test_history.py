@@ -157,7 +157,15 @@ def test_a_changed_pipeline_shows_its_differences(tmp_path: Path) -> None:
 def test_timers_fire_as_they_did_without_any_waiting() -> None:
     past = speeds(("a", 0, 1.0), ("a", 1, 2.0), ("a", 3600, 3.0), ("a", 7200, 4.0))
     calm = past.through(lambda graph: graph.pipe(SPEEDS).debounce("10s").into(FAST))[FAST]
-    assert calm.values[:2] == [2.0, 3.0]
+    assert calm.values == [2.0, 3.0, 4.0]
+
+
+def test_the_last_windows_close() -> None:
+    def add_up(graph: mf.Graph) -> None:
+        graph.pipe(SPEEDS).window(width="1h", aggregate=mf.sum_()).into(FAST)
+
+    sums = speeds(("a", 1, 1.0), ("b", 2, 2.0), ("a", 3, 3.0), ("a", 7000, 5.0)).through(add_up)[FAST]
+    assert sorted((event.key, event.value) for event in sums) == [("a", 4.0), ("a", 5.0), ("b", 2.0)]
 
 
 def test_a_pipeline_that_fails_or_reads_something_else_says_so() -> None:

@@ -39,7 +39,7 @@ def run_trial(
         for route, events in outputs.items():
             graph.observe(route, events.append)
         _feed(graph, clock, arrivals)
-        # FINISH
+        graph.finish()
         count, failures = graph.failures()
     if count:
         name, error = failures[0]
