@@ -111,13 +111,19 @@ async def simulated(mesh: SimulatedMesh, count: int, seconds: float) -> dict[str
     first, second, *more = (f"n{number}" for number in range(1, count))
     nodes = [hub, *await mesh.start(first, second, *more)]
     await mesh.advance(5)
+
+    async def rejected() -> int:
+        reports = [await node.report() for node in nodes]
+        return sum(sum(report.rejected.values()) for report in reports)
+
+    # A voter turns away some of many nodes that join at once. They try again.
+    rejected_at_start = await rejected()
     before = [node.transport.counters()["bytes_received"] for node in nodes]
     await mesh.advance(seconds)
     received = [
         node.transport.counters()["bytes_received"] - earlier
         for node, earlier in zip(nodes, before, strict=True)
     ]
-    reports = [await node.report() for node in nodes]
     return {
         "bytes_per_node_s": sum(received) / seconds / count,
         "voter_bytes_s": received[0] / seconds,
@@ -125,7 +131,7 @@ async def simulated(mesh: SimulatedMesh, count: int, seconds: float) -> dict[str
         "hear_the_voter": sum(
             any(member.name == hub.name for member in node.members()) for node in nodes[1:]
         ),
-        "rejected": sum(sum(report.rejected.values()) for report in reports),
+        "rejected": await rejected() - rejected_at_start,
     }
 
 

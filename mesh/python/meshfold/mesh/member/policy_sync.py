@@ -64,7 +64,8 @@ class PolicySync:
         self._connection = connection
         self._records = records
         self._scope = scope
-        scope.defer(lambda: asyncio.to_thread(me.store.restart_state.close))
+        # Shielded, so that the folder is also released if the event loop ends before the thread begins.
+        scope.defer(lambda: asyncio.shield(scope.loop.run_in_executor(None, me.store.restart_state.close)))
         scope.defer(self._save)
         self.voter_list = VoterListSync(
             me, trust.known_voters, connection, records.refusals, scope.child("voter list")
