@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import inspect
 import logging
 import os
 import random
@@ -156,7 +157,9 @@ class Simulation:
             if not tasks:
                 break
             for task in tasks:
-                task.cancel()
+                # One that has not begun may be a cleanup, which would then never run. It is cancelled in the next round.
+                if not _is_yet_to_begin(task):
+                    task.cancel()
             # A function that blocks its event loop would keep all tasks there from ending.
             for sleeper in list(scheduler.sleepers):
                 if isinstance(sleeper.blocks, EventLoop):
@@ -243,3 +246,8 @@ def _environment(**variables: str) -> Generator[None]:
         for name in variables:
             os.environ.pop(name, None)
         os.environ.update(removed)
+
+
+def _is_yet_to_begin(task: asyncio.Task[Any]) -> bool:
+    coroutine = task.get_coro()
+    return inspect.iscoroutine(coroutine) and inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
