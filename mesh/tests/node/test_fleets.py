@@ -185,6 +185,18 @@ async def test_a_vehicle_with_another_schema_does_not_stop_the_others(simulated_
         tracker.read(STORED.of("truck"))
 
 
+@pytest.mark.mesh(rules='[roles.all]\nreads = ["*/*/position"]\n[nodes]\nall = ["tracker"]\n')
+async def test_the_keys_of_many_new_routes_come_together(simulated_mesh: SimulatedMesh) -> None:
+    route = mf.route("{depot}/{vehicle}/position", int, keep="1d")
+    tracker, depot = await simulated_mesh.start("tracker", "depot")
+    seen = handle(tracker, route)
+    await depot.publish(route.of("depot", "first"), 0)
+    await simulated_mesh.until(lambda: seen)
+    await asyncio.gather(*(depot.publish(route.of("depot", f"v{n}"), n, until="durable") for n in range(30)))
+    await simulated_mesh.until(lambda: len(seen) == 31, within=1)
+    assert ("depot/v7", 7) in seen
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 async def test_a_thousand_vehicles(simulated_mesh: SimulatedMesh) -> None:

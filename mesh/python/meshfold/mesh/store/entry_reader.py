@@ -182,6 +182,11 @@ class EntryReader:
         """Whether something has arrived that `poll` has not taken."""
         return self._consumer is not None and bool(self._consumer.queue)
 
+    def waiting(self) -> list[StreamMessage]:
+        """Return the messages that have arrived, and that `poll` has not taken."""
+        queue = () if self._consumer is None else self._consumer.queue
+        return [item for item in queue if isinstance(item, StreamMessage)]
+
     @property
     def is_open(self) -> bool:
         """Whether there is a consumer, of which `following` tells."""

@@ -89,6 +89,8 @@ class MeshBatches:
         #: when the voters were asked last, and the last entry that was read by then
         self._asked_at = self._now()
         self._asked_seq = 0
+        #: the last entry that `_look_ahead` has seen
+        self._looked_seq = 0
 
     @property
     def caught_up(self) -> bool:
@@ -137,9 +139,21 @@ class MeshBatches:
         state = self.entries.following.routes.get(route.address)
         return route.addr.layer != "internal" and state is not None and state.contract != "latest"
 
+    def _look_ahead(self) -> None:
+        """Ask for the keys of all new routes that wait, so that they come in one answer."""
+        for entry in self.entries.waiting():
+            if entry.seq > self._looked_seq:
+                self._looked_seq = entry.seq
+                route = self._routes.get(entry.subject.split(".", 4)[-1])
+                if route is not None and route.address not in self.numbering.position.first_keys:
+                    self._opener.want_key(route)
+
     async def _take(self, frame: StoredFrame) -> Batch | None:
         route = frame.route
-        action = self._actions[self._routes.given(route).address]
+        given = self._routes.given(route)
+        if given.placeholders and route.address not in self.numbering.position.first_keys:
+            self._look_ahead()
+        action = self._actions[given.address]
         opened = await self._opener.open(frame, action, self.numbering, may_skip=self._may_skip(route))
         if opened is None:
             return None

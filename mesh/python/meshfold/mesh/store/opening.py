@@ -75,6 +75,10 @@ class StoredOpener:
         )
         return next(allowed, Action.META_READ)
 
+    def want_key(self, route: Route[Any]) -> None:
+        """Have the key of a route fetched before it is needed, if it has to be asked for by name."""
+        self._trust.wildcard_routes.want("m", route.addr)
+
     async def take(self, frame: StoredFrame, action: Action, numbering: Numbering) -> Batch | None:
         """Return the batch of a frame, if it is whole and new to a reader with this right. Raises as `open`."""
         opened = await self.open(frame, action, numbering)
