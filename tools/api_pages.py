@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parent.parent
 FOLDER = ROOT / "docs/reference/api"
 EXAMPLES_MAX = 2
 #: Members that only Meshfold itself uses.
-HIDDEN = {"Node.after_fork_in_child", "Node.transport"}
+HIDDEN = {"Node.after_fork_in_child", "Node.transport", "Stream.poll", "Stream.wait"}
 RETURNED_ABOUT = """# Types that calls return
 
 A program gets these from a call or an attribute, such as `graph.flow`, and does not make them. For an annotation, import one

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from meshfold.core import Graph, Schema, WiringError, route
+from meshfold.core import Graph, Schema, Stream, WiringError, route
 from meshfold.core.flow.mailbox import Consumer, MailboxDescriptor
-from meshfold.core.kernel.stream import Stream
+from meshfold.core.kernel.stream import EventStream
 
 READING = route("kiln-7", "thermal", "temperature", schema=Schema.float())
 WAIT_S = 60
@@ -145,7 +145,7 @@ def interrupt_in(function: Any) -> threading.Thread:
 def test_an_interrupt_ends_a_wait_and_the_iterator_goes_on() -> None:
     graph = Graph()
     events = graph.stream(READING).blocking()
-    thread = interrupt_in(Stream.wait)
+    thread = interrupt_in(EventStream.wait)
     with pytest.raises(KeyboardInterrupt):
         next(events)
     thread.join(WAIT_S)
@@ -235,3 +235,31 @@ def test_a_consumer_that_is_closed_ends_its_loops_and_takes_nothing_more() -> No
         assert found is not None and found.value == 1.0
 
     asyncio.run(main())
+
+
+def test_routes_and_pipelines_have_one_kind_of_stream_that_for_can_read() -> None:
+    numbers = route("desk", "count", "numbers", schema=Schema.int())
+    with Graph() as graph:
+        events = graph.stream(numbers, capacity=1, overflow="drop_oldest")
+        values = graph.pipe(numbers).stream(capacity=1)
+        graph.publish_many(numbers, [1, 2])
+        streams: list[Stream[Any]] = [events, values]
+        assert [stream.dropped for stream in streams] == [1, 1]
+        assert (next(iter(events)).value, next(iter(values))) == (2, 2)
+
+
+async def test_for_is_refused_in_an_event_loop() -> None:
+    with Graph() as graph, pytest.raises(WiringError, match="async for"):
+        iter(graph.stream(route("desk", "count", "numbers", schema=Schema.int())))
+
+
+def test_a_pipeline_without_an_end_is_named_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    with Graph() as graph:
+        for name in ("ended", "forgotten"):
+            pipeline = graph.pipe(route("desk", "count", name, schema=Schema.int())).map(abs).filter(bool)
+            if name == "ended":
+                pipeline.install()
+            del pipeline
+    assert [message.split()[3] for message in caplog.messages if "desk/" in message] == [
+        "desk/count/forgotten"
+    ]

@@ -56,6 +56,7 @@ BEFORE: dict[str, Build] = {
     "dict": lambda pipe: pipe.map(lambda order: dict(vars(order))),
     "flat_map": lambda pipe: pipe.flat_map(lambda order: [order]),
     "scan": lambda pipe: pipe.scan(lambda _, order: order, FIRST),
+    "process": lambda pipe: pipe.process(lambda _, order: [order], None),
     "tuple": lambda pipe: pipe.map(lambda order: (1, order)).map(value[1]),
 }
 RIGHT: dict[str, tuple[Build, list[Any]]] = {
@@ -121,8 +122,8 @@ def test_a_typo_is_refused_with_the_nearest_name() -> None:
 def test_functions_give_a_datetime_as_the_time_and_a_uuid_as_the_key() -> None:
     totals = route("shop", "sales", "totals", schema=Schema.int())
     with Graph() as graph:
-        keyed = graph.pipe(orders).key_by(lambda order: order.id)  # type: ignore[arg-type, return-value, unused-ignore]
-        keyed.window(width="1s", event_time=lambda order: order.at, aggregate=count()).into(totals)  # type: ignore[arg-type, return-value, unused-ignore]
+        keyed = graph.pipe(orders).key_by(lambda order: order.id)
+        keyed.window(width="1s", event_time=lambda order: order.at, aggregate=count()).into(totals)
         graph.publish_many(orders, [FIRST, SECOND])
         total = graph.latest(totals)
         event = graph.publish(orders, FIRST, time=FIRST.at, key=FIRST.id)

@@ -24,8 +24,8 @@ CHOICES = re.compile(
 )
 #: Numbers with such a name that are no times, and what only Meshfold calls.
 OTHERS = {
+    "KeyState time",
     "Node wait_s",
-    "Pipeline.window event_time",
     "Restart times",
     "Retry times",
     "Route keep",

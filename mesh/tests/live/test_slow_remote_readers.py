@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from meshfold.core import Schema, Stream, route
+from meshfold.core import EventStream, Schema, route
 from meshfold.core.errors import WouldBlock
 from meshfold.core.flow.mailbox import MailboxDescriptor
 from meshfold.core.model.policy import FlowPolicy
@@ -53,7 +53,7 @@ async def told(edge: Node, r: Any = NUMBERS) -> None:
     await until(lambda: "hub" in out(edge, r)["credit"]["readers"])
 
 
-def taken(stream: Stream[Any], count: int) -> list[Any]:
+def taken(stream: EventStream[Any], count: int) -> list[Any]:
     """The next values of a stream that are there."""
     found: list[Any] = []
     for event in stream.blocking(timeout=0):
@@ -163,7 +163,7 @@ async def test_a_reader_that_closes_holds_nobody_up_at_once_and_its_unused_credi
         await until(lambda: coming(hub)["delivered"] == 103)
 
 
-async def drained(stream: Stream[Any], count: int) -> list[Any]:
+async def drained(stream: EventStream[Any], count: int) -> list[Any]:
     """So many values, taken a few at a time while the loop goes on."""
     found: list[Any] = []
     async with asyncio.timeout(WAIT_S):

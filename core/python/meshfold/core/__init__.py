@@ -24,6 +24,7 @@ from meshfold._native import StageInfo as StageInfo
 from meshfold.core.access.access import Access as Access
 from meshfold.core.access.access import LocalGrant as LocalGrant
 from meshfold.core.access.access import Principal as Principal
+from meshfold.core.concurrency.iteration import Stream
 from meshfold.core.errors import CoreError as CoreError
 from meshfold.core.errors import Deadlock as Deadlock
 from meshfold.core.errors import DecodeError as DecodeError
@@ -47,7 +48,7 @@ from meshfold.core.kernel.edge import Subscription as Subscription
 from meshfold.core.kernel.kernel import SeqRange as SeqRange
 from meshfold.core.kernel.part import Part as Part
 from meshfold.core.kernel.replay import Replayed as Replayed
-from meshfold.core.kernel.stream import Stream
+from meshfold.core.kernel.stream import EventStream as EventStream
 from meshfold.core.model.address import Address, escape_token, unescape_token
 from meshfold.core.model.clocks import ManualClock, SystemClock
 from meshfold.core.model.event import Event, event_document
@@ -87,7 +88,6 @@ from meshfold.core.operators.operator import Operator
 from meshfold.core.operators.pipeline import Pipeline
 from meshfold.core.operators.stage import Port as Port
 from meshfold.core.operators.stage import Stage as Stage
-from meshfold.core.operators.value_stream import ValueStream as ValueStream
 from meshfold.core.operators.window_methods import WindowResult
 from meshfold.core.schema import Schema
 

@@ -18,7 +18,16 @@ __all__ = ("PartInfo", "parts")
 #: Parameters that are not settings.
 _NOT_KNOBS: Final = ("self", "cls", "graph", "name")
 #: Return types of the methods of `Graph` that install something.
-_INSTALLERS: Final = ("Operator", "Edge", "Shadow", "ControlLoop", "Subscription", "Stream", "Tap", "Mailbox")
+_INSTALLERS: Final = (
+    "Operator",
+    "Edge",
+    "Shadow",
+    "ControlLoop",
+    "Subscription",
+    "EventStream",
+    "Tap",
+    "Mailbox",
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
 from meshfold._native import find_event, redact, refuse_coroutine
 from meshfold.core.access.sight import PrincipalSight
 from meshfold.core.concurrency.async_functions import is_async
-from meshfold.core.concurrency.iteration import Readable
+from meshfold.core.concurrency.iteration import Stream
 from meshfold.core.errors import PayloadGone
 from meshfold.core.kernel.columns import Columns
 from meshfold.core.kernel.edge import Subscription
 from meshfold.core.kernel.kernel import SeqRange
 from meshfold.core.kernel.replay import Replayed
-from meshfold.core.kernel.stream import Stream
+from meshfold.core.kernel.stream import EventStream
 from meshfold.core.model.event import Event
 from meshfold.core.model.registry import Action
 from meshfold.core.model.route import Route
@@ -201,14 +201,18 @@ class GraphView:
         return ask(self._features, self._sight, command, limit, after, fields)
 
 
-class GuardedStream(Readable[Event[T]], Generic[T]):
+class GuardedStream(Stream[Event[T]], Generic[T]):
     """A stream of a view. Shows each event as the principal may see it, and ends when the grant ends."""
 
-    def __init__(self, view: GraphView, r: Route[T], inner: Stream[T]) -> None:
+    def __init__(self, view: GraphView, r: Route[T], inner: EventStream[T]) -> None:
         self._view = view
         self._route = r
         self._inner = inner
         self.wake = inner.wake
+
+    @property
+    def dropped(self) -> int:
+        return self._inner.dropped
 
     def poll(self) -> tuple[Event[T]] | tuple[()] | None:
         """Take the next event."""

@@ -18,7 +18,7 @@ from meshfold.core.errors import WiringError
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ("Blocking", "Readable", "Wake")
+__all__ = ("Blocking", "Stream", "Wake")
 
 T = TypeVar("T")
 #: The result of a poll: one item, `()` at the end, or None if there is no item yet.
@@ -93,13 +93,19 @@ class Blocking(Iterator[T]):
         return item
 
 
-class Readable(Closing, Generic[T]):
-    """An object that is read with `async for item in it`, or with `for item in it.blocking(timeout)`.
+class Stream(Closing, Generic[T]):
+    """The events of a route or the results of a pipeline, in order. Made by the methods `stream`.
 
+    Read it with `async for`, or outside an event loop with `for`. It is closed when nothing refers to it any more.
     Any number of loops, tasks and threads may read it at the same time. Each item goes to one of them.
     """
 
     wake: Wake
+
+    @property
+    @abstractmethod
+    def dropped(self) -> int:
+        """The number of items that were dropped, as when the reader was too slow."""
 
     @abstractmethod
     def poll(self) -> Found[T]:

@@ -43,7 +43,7 @@ from meshfold.core.kernel.dispatcher import Dispatcher, in_loop
 from meshfold.core.kernel.edge import EdgeNote, Subscription
 from meshfold.core.kernel.queue_note import EdgeQueueNote
 from meshfold.core.kernel.replay import Replayed, replay
-from meshfold.core.kernel.stream import Stream
+from meshfold.core.kernel.stream import EventStream
 from meshfold.core.model.arguments import check_capacity
 from meshfold.core.model.clocks import SystemClock
 from meshfold.core.model.event import Event, EventsByKey
@@ -318,7 +318,7 @@ class Kernel(GraphBase, Closing):
         replay_latest: bool = True,
         capacity: int = QUEUE_EVENTS,
         overflow: OverflowRule | None = None,
-    ) -> Stream[T]:
+    ) -> EventStream[T]:
         """Return a stream of the events of a route, for `async for` or for `for event in stream.blocking(timeout)`.
 
         >>> with graph.stream(celsius) as stream:
@@ -336,7 +336,7 @@ class Kernel(GraphBase, Closing):
         wake = Wake()
         name = f"stream {r.text}"
         queue, note = self._attach_queue(r, name, "stream", capacity, overflow, replay_latest, wake)
-        return Stream(self, queue, wake, r, note)
+        return EventStream(self, queue, wake, r, note)
 
     def routes(self) -> list[Route[Any]]:
         """Return all routes that this graph knows, sorted by address.

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from meshfold.core.concurrency.iteration import Blocking, Readable, Wake
+from meshfold.core.concurrency.iteration import Blocking, Stream, Wake
 from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.kernel.columns import Columns, check_columnar, take_columns
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from meshfold.core.kernel.queue_note import QueueNote
     from meshfold.core.model.route import Route
 
-__all__ = ("Stream",)
+__all__ = ("EventStream",)
 
 T = TypeVar("T")
 
 
-class Stream(Subscription, Readable[Event[T]], Generic[T]):
-    """The events of a route, in order. Made by `Kernel.stream`.
+class EventStream(Subscription, Stream[Event[T]], Generic[T]):
+    """The `Stream` of a route. It also has counters, and columns.
 
     Read it with `async for event in stream` or `for event in stream.blocking(timeout)`. It is closed when nothing refers
     to it any more, unless a named reader of the store has to know which events were not read.
@@ -37,6 +37,10 @@ class Stream(Subscription, Readable[Event[T]], Generic[T]):
         self.wake = wake
         self._progress = note
         self._is_unwanted: Callable[[Event[T]], bool] | None = None
+
+    @property
+    def dropped(self) -> int:
+        return sum(self.counters.dropped.values())
 
     def leave_out(self, is_unwanted: Callable[[Event[T]], bool]) -> None:
         """Skip the events for which a function is true. They count as delivered, and `columns` still has them."""

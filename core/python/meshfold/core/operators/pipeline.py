@@ -37,6 +37,7 @@ from meshfold.core.operators.window_methods import WindowMethods
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
     from meshfold.core.concurrency.closing import Closing
+    from meshfold.core.concurrency.iteration import Stream
     from meshfold.core.kernel.queue_note import QueueNote
 
 __all__ = ("Pipeline",)
@@ -80,12 +81,26 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         self._replay = replay
         self._label = label
         self._ends = ends
+        self._is_used = False
+
+    def __del__(self) -> None:
+        if self._stages and not self._is_used:
+            try:
+                from meshfold.core.logs import get_logger
+            except ImportError:
+                # The interpreter is shutting down.
+                return
+            get_logger("meshfold.core").warning(
+                "a pipeline on %s has no end, so it never ran; add .into(route), .observe(function) or .stream()",
+                self._source.text,
+            )
 
     def stage(self, *stages: Stage, label: str | None = None) -> Pipeline[Any]:
         """Append stages. Use it for operators that have no method of their own.
 
         :param label: the label of the operator in listings and diagrams. None: unchanged
         """
+        self._is_used = True
         return Pipeline(
             self._graph,
             self._source,
@@ -458,7 +473,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         """
         return self._install(name or f"{self._label} {self._source.text}", None, None)
 
-    def stream(self, *, capacity: int = 1024) -> ValueStream[T]:
+    def stream(self, *, capacity: int = 1024) -> Stream[T]:
         """Install the pipeline and return a stream of its results, for `async for` or `.blocking(timeout)`.
 
         >>> with graph.pipe(celsius).map(round).stream() as values:
@@ -504,6 +519,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         reader: Closing | None = None,
         queue: QueueNote | None = None,
     ) -> Operator:
+        self._is_used = True
         plan = EngineSpec()
         plan.inputs.append({"route": plan.place(self._source), "replay": self._replay})
         for stage in self._stages:

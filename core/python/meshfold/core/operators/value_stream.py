@@ -6,7 +6,7 @@ import contextlib
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from meshfold.core.concurrency.closing import Closing
-from meshfold.core.concurrency.iteration import Readable, Wake
+from meshfold.core.concurrency.iteration import Stream, Wake
 from meshfold.core.errors import MeshfoldError
 
 if TYPE_CHECKING:
@@ -40,20 +40,15 @@ class ValueFeed(Closing, Generic[T]):
         self.wake()
 
 
-class ValueStream(Readable[T], Generic[T]):
-    """The results of a pipeline, in order. Made by `Pipeline.stream`.
-
-    Read it with `async for value in stream` or `for value in stream.blocking(timeout)`. The pipeline is removed when nothing
-    refers to the stream any more, as for `Stream`.
-    """
+class ValueStream(Stream[T], Generic[T]):
+    """The `Stream` of a pipeline. Closing it removes the pipeline."""
 
     def __init__(self, feed: ValueFeed[T], operator: Operator) -> None:
         feed.operator = operator
         self._feed = feed
         self._queue = feed.queue
         self.wake = feed.wake
-        #: the operator whose results this stream reads
-        self.operator = operator
+        self._operator = operator
         self._asked = False
 
     def __del__(self) -> None:
@@ -61,7 +56,7 @@ class ValueStream(Readable[T], Generic[T]):
             # Not `close` of the queue, because a finalizer must not wait for a lock.
             self._queue.closed = True
             with contextlib.suppress(MeshfoldError):
-                self.operator.close()
+                self._operator.close()
 
     @property
     def dropped(self) -> int:
@@ -72,7 +67,7 @@ class ValueStream(Readable[T], Generic[T]):
         if not self._asked:
             # Emits the values of `start_with`, which otherwise wait for the next event.
             self._asked = True
-            self.operator.begin()
+            self._operator.begin()
         return self._queue.poll()
 
     def _interrupted(self, error: BaseException) -> None:

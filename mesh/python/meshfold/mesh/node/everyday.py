@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack
 
-from meshfold.core import Event, Graph, Pipeline, Route, Stream, SystemClock
+from meshfold.core import Event, EventStream, Graph, Pipeline, Route, SystemClock
 from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import TransportTimeout, WiringError, WouldBlock
 from meshfold.core.model.arguments import check_choice
@@ -132,7 +132,7 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
 
         return self._reply(finish())
 
-    def stream(self, r: Route[T], *, capacity: int = 1024) -> Stream[T]:
+    def stream(self, r: Route[T], *, capacity: int = 1024) -> EventStream[T]:
         """Return the events of a route from now on, for `async for`. Each visitor of a web page can have one.
 
         It reads the route by itself, from the store if that is durable. It holds up nobody: if its queue is full, the oldest event
