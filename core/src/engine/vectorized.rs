@@ -439,9 +439,9 @@ impl Engine {
                         Vec::new()
                     }
                     Ran::Items(items, rest) => {
-                        items
-                            .into_iter()
-                            .for_each(|(row, side, item)| done.add(row, side, item));
+                        for (row, side, item) in items {
+                            done.add(row, side, item);
+                        }
                         if let Some(rest) = rest {
                             open.push_front(Batch::Chunk(rest));
                         }

@@ -130,7 +130,9 @@ impl Operator for Latest {
         if self.shared && key.is_none() && port > 0 {
             let without = self.known.iter().filter(|(_, at)| at.state[port].is_none());
             let keys: Vec<Key> = without.map(|(key, _)| key.clone()).collect();
-            keys.iter().for_each(|key| self.emit(key, &item, out));
+            for key in &keys {
+                self.emit(key, &item, out);
+            }
         }
     }
 

@@ -184,7 +184,9 @@ impl Content {
                     running.join(aggregate, more);
                 }
                 ((Measure::Top(top), Partial::Top(best)), Partial::Top(more)) => {
-                    more.iter().for_each(|ranked| top.add(best, ranked.clone()));
+                    for ranked in more {
+                        top.add(best, ranked.clone());
+                    }
                 }
                 _ => {}
             }
