@@ -66,6 +66,16 @@ def power(a: float, b: float) -> float:
     return a * b
 
 
+def test_a_pair_of_two_keys_belongs_to_neither(graph: Graph, net: Network) -> None:
+    net.add("watts", power)
+    seen = watch(graph, net, "watts.out")
+    net.start()
+    for first, second in (("a", "b"), ("a", "a"), ("a", None)):
+        graph.publish(net.route("watts.a"), 2.0, key=first)
+        graph.publish(net.route("watts.b"), 3.0, key=second)
+    assert [key for key, _ in seen] == [None, "a", "a"]
+
+
 def diamond(net: Network, join: Any, amps: Any) -> None:
     net.add("reading", template("pass"))
     net.add("volts", template("compute", expression="volts"))

@@ -2,7 +2,8 @@
 //! the events.
 //!
 //! - `any`: each event alone, in the order of arrival.
-//! - `zip`: the oldest event of every port. Publishing on a port waits while `capacity` of its events wait here.
+//! - `zip`: the oldest event of every port. Publishing on a port waits while `capacity` of its events wait here. If
+//!   their keys differ, the tick has none.
 //! - `by_cause`: as `zip`, for branches that make one event of each event of a common source. It takes events with the
 //!   same first cause. Older ones have lost their partner, and are dropped as `expired`.
 //! - `latest`: the newest event of every port, once for each event after all ports have one. An event that is replaced
@@ -184,7 +185,14 @@ impl Tick {
         for event in &events {
             out.release(event);
         }
-        out.emit(together(port, &events.iter().collect::<Vec<_>>()));
+        let mut tick = together(port, &events.iter().collect::<Vec<_>>());
+        let mut keys = events.iter().filter_map(|event| event.key.as_ref());
+        // What is made of the events of two keys must not pass as a result of one of them.
+        tick.key = keys
+            .next()
+            .filter(|first| keys.all(|key| key == *first))
+            .cloned();
+        out.emit(tick);
     }
 
     /// Drop the events whose partners cannot come any more, now that another one arrives. Each branch keeps the order.

@@ -118,8 +118,8 @@ def _contents(value: Any) -> Iterator[Any]:
         inner = msgspec.structs.astuple(value)
     elif dataclasses.is_dataclass(value):
         inner = [getattr(value, field.name) for field in dataclasses.fields(value)]
-    elif hasattr(value, "model_dump"):
-        inner = value.model_dump().values()
+    elif (dump := getattr(value, "model_dump", None)) is not None:
+        inner = dump().values()
     for item in inner:
         yield item
         yield from _contents(item)
