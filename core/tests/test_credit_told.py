@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pytest
@@ -51,7 +52,7 @@ def test_the_query_tells_the_credit_of_the_moment() -> None:
 def test_the_slots_of_a_window_are_credit_that_the_watermark_gives_back() -> None:
     graph = Graph()
     graph.pipe(A).window(
-        width="10ns", watermark=MARKS, items_max=4, aggregate=sum, event_time=lambda item: item
+        width="10ns", watermark=MARKS, items_max=4, aggregate=math.fsum, event_time=lambda item: item
     ).into(SUMS)
 
     def slots() -> tuple[str, int, int, int]:

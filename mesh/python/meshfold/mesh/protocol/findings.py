@@ -152,7 +152,9 @@ def _of_machine(report: Report) -> Iterator[Problem]:
 def _of_credentials(report: Report) -> Iterator[Problem]:
     name = report.name
     for kind, (what, days, fix) in _OVERDUE.items():
-        left_ms = report.expires_ms.get(kind, 2**62) - report.now_ms
+        if kind not in report.expires_ms:
+            continue
+        left_ms = report.expires_ms[kind] - report.now_ms
         if left_ms < days * DAY_MS:
             when = f"ends in less than {left_ms // DAY_MS + 1} days" if left_ms >= 0 else "has ended"
             yield Problem(ProblemKind.ENDING, name, kind, f"{name}: {what} {when}", fix, "warning")
