@@ -101,7 +101,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         :param label: the label of the operator in listings and diagrams. None: unchanged
         """
         self._is_used = True
-        return Pipeline(
+        return type(self)(
             self._graph,
             self._source,
             (*self._stages, *stages),
@@ -333,7 +333,8 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         """Emit the last value of a key when the key has had no other for `duration`, by the clock of the graph.
 
         There is one result for each silence. It has the key, and the time at which the duration was over. A key that has never
-        had a value is not known. A key has no state once it is reported.
+        had a value is not known. A key has no state once it is reported. In `Node.pipe` on durable routes, a result also waits
+        until the node has read all that was stored before its time.
 
         >>> clock = ManualClock()
         >>> graph = Graph(name="kiln", clock=clock)

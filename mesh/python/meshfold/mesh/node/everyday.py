@@ -25,6 +25,7 @@ from meshfold.mesh.live.base import LEVELS, Bridge, Level
 from meshfold.mesh.node.declaring import Declares
 from meshfold.mesh.node.pipes import Pipes, is_private
 from meshfold.mesh.node.running import run_node
+from meshfold.mesh.node.silence import NodePipeline
 from meshfold.mesh.telemetry.app_spans import active_traceparent
 
 if TYPE_CHECKING:
@@ -194,9 +195,9 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         Of several replicas, one at a time runs the pipelines that end with `into`.
 
         Its end raises `GrantDenied` if this node may not read an input or publish an output, and `WiringError` if results would
-        be published twice.
+        be published twice, or if a pipeline without `into` would miss stored events.
         """
-        return Pipeline(self.graph, check_route(r), ends=self._declare_pipeline)
+        return NodePipeline(self.graph, check_route(r), ends=self._declare_pipeline)
 
     def _declare_pipeline(self, operator: MovableOperator) -> None:
         self._declare("a pipeline", lambda session: self._run_pipeline(session, operator))
@@ -211,6 +212,7 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
                 session.scope,
                 self._shared,
                 self.read,
+                lambda scope, route, graph: session.store.routes.replay(scope, route, graph),
             )
             return self._pipes
 

@@ -161,7 +161,7 @@ class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory):
         if self._replica is not None and pipes.must_run_once(operator.inputs, operator.outputs):
             self._replica.handlers.add_pipeline(session, operator)
         else:
-            pipes.connect(operator.inputs, operator.outputs)
+            pipes.connect(operator)
 
     def _run_handler(
         self,

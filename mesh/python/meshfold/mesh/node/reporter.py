@@ -144,7 +144,9 @@ class Reporter:
             grants_expire_ms=min(grant_ends, default=None),
             expires_ms={"identity": me.identity.not_after_ms, **self._voter.expires_ms},
             connection_ends_ms=self._connection_ends_ms(files),
-            problems=self._problems(sight, [*sums.backlogs, *self._endings(sender, files)]),
+            problems=self._problems(
+                sight, [*sums.backlogs, *self._endings(sender, files), *_late_events(me)]
+            ),
             failures=sum(graph.failures()[0] for graph in self._failover.graphs()),
             denials=records.refusals.denials,
             rejected=dict(records.refusals.rejected),
@@ -291,3 +293,11 @@ class Reporter:
             problem = bridge_problem(name, f"bridge {direction} {route}", state, stalled_s)
             if problem is not None and sight.may_read(route):
                 yield problem
+
+
+def _late_events(me: ThisNode) -> list[Problem]:
+    """The count never falls, so it gives a warning."""
+    late = sum(operator.dropped.get("late", 0) for operator in me.graph.operators())
+    text = f"{me.name}: events that its operators have dropped as late since the start: {late}"
+    fix = "see `meshfold audit flow`; to take such events, allow more `disorder` or `grace`"
+    return [Problem(ProblemKind.NODE, me.name, "late events", text, fix, "warning")] if late else []

@@ -132,7 +132,7 @@ class _SharedPipeline:
         if member is not self._member:
             try:
                 operator.move_to(member.session.me.graph)
-                member.pipes.connect(operator.inputs, operator.outputs)
+                member.pipes.connect(operator)
             except MeshfoldError as error:
                 operator.move_to(Graph())
                 self._scope.report(operator.name, f"the pipeline {operator.name} does not run: {error}")

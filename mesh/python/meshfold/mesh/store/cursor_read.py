@@ -56,6 +56,8 @@ class CursorRead(DurableRead):
         self.registration = Registration(self._scope, log, self.cursor.note)
         #: why the last order was refused
         self.refusal = ""
+        #: it has taken all that was stored before this time of the event loop. None until it has caught up
+        self.read_until_s: float | None = None
 
     @property
     def has_begun(self) -> bool:
@@ -110,6 +112,9 @@ class CursorRead(DurableRead):
             if cursor.follower.caught_up:
                 cursor.caught_up()
                 self._working()
+                entries = cursor.follower.entries
+                if entries.is_open and not entries.has_more:
+                    self.read_until_s = entries.heard_at
             await self._wait_for_room()
             if (opened := await cursor.next()) is not None:
                 await self._take_or_bury(opened)

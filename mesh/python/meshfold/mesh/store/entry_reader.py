@@ -188,6 +188,11 @@ class EntryReader:
         return [item for item in queue if isinstance(item, StreamMessage)]
 
     @property
+    def heard_at(self) -> float:
+        """When the last message or heartbeat came, by the clock of the event loop."""
+        return self._heard_at
+
+    @property
     def is_open(self) -> bool:
         """Whether there is a consumer, of which `following` tells."""
         return self._consumer is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Callable, Mapping
 from datetime import datetime
@@ -91,6 +92,7 @@ class DurableRoutes:
         self._handlers: dict[str, HandlerRead] = {}
         self._names: dict[str, Bridge] = {}
         self._merges: dict[str, Bridge] = {}
+        self._replays = itertools.count()
         self._scope = scope.child("bridges")
         # The readers close first, and then what they have caused is stored.
         for table in (self._shares, self._reads, self._merges):
@@ -155,6 +157,18 @@ class DurableRoutes:
                 self._me, self._records, self._scope, self.log, None, self.committer, route, options, graph
             )
             bridge.start()
+
+    def replay(self, scope: Scope, route: Route[Any], graph: Graph) -> TailRead:
+        """Read a route from its first stored event into a graph that has one pipeline, until the scope closes."""
+        options = ReadOptions("at_least_once", None, None)
+        key = f"{route.address} for pipeline {next(self._replays)}"
+        scope.defer(partial(self._bridges.stored.pop, key, None))
+        bridge = self._bridges.stored[key] = TailRead(
+            self._me, self._records, self._scope, self.log, None, self.committer, route, options, graph
+        )
+        scope.defer(bridge.close)
+        bridge.start()
+        return bridge
 
     def read(self, route: Route[Any], options: ReadOptions, source: Source | None = None) -> Bridge:
         """Read a route from the store, or return its open bridge. See `Node.read`.

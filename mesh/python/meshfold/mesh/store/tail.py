@@ -1,4 +1,4 @@
-"""`TailRead`: reads the new events of a durable route for the streams of `Node.stream`.
+"""`TailRead`: reads the new events of a durable route for the streams of `Node.stream`, or all of them for a pipeline that runs apart.
 
 It feeds a graph of its own. So it is independent of other readers of the route, which may be far behind.
 """
