@@ -38,6 +38,7 @@ use waiting::Waiting;
 
 mod actors;
 mod adopt;
+mod blame;
 mod bound;
 mod credit;
 mod defer;
@@ -283,7 +284,7 @@ pub struct Engine {
     deferred: Deferred,
     failures: VecDeque<(u32, String, Option<EventId>)>,
     /// The input event whose consequences are being worked on. None for timers, mail and late results.
-    origin: Option<EventId>,
+    origin: Option<(usize, EventId)>,
     out: Out,
     /// Whether new events are refused.
     closed: bool,

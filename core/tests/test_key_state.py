@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import pydantic
 import pytest
 from meshfold.core import Graph, KeyState, ManualClock, Pipeline, Schema, Taint, count, route, sum_, value
 from meshfold.core.sensors import ChangeFilter
@@ -166,3 +167,67 @@ def test_timers_and_the_windows_behind_them_follow_events_that_a_filter_drops() 
         reports.window(width="1s", aggregate=count()).observe(counts.append)
         graph.publish_many(IN, [1, 0], times=[5, 2 * 10**9])
     assert counts == [1]
+
+
+def collect(state: dict[str, list[int]], number: int) -> dict[str, list[int]]:
+    state["numbers"].append(number)
+    if number < 0:
+        raise ValueError("negative")
+    return state
+
+
+@pytest.mark.parametrize("expire", [None, "1h"])
+def test_a_change_in_place_does_not_outlive_an_exception(expire: str | None) -> None:
+    results: list[dict[str, list[int]]] = []
+    initial: dict[str, list[int]] = {"numbers": []}
+    with Graph() as graph:
+        graph.pipe(IN).scan(collect, initial, expire=expire).observe(results.append)
+        graph.publish_many(IN, [1, -1, 2], times=[1, 2, 3])
+    assert results == [{"numbers": [1]}, {"numbers": [1, 2]}]
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_timer_that_raises_is_tried_again_after_growing_pauses(is_restored: bool) -> None:
+    broken = {"a"}
+    results: list[int] = []
+
+    def fragile(state: KeyState[int]) -> list[int]:
+        state.value += 100
+        if state.key in broken:
+            raise ValueError("broken")
+        return [state.value] if state.key == "a" else []
+
+    with Graph() as graph:
+        operator = graph.pipe(IN).process(add, 0, on_timer=fragile).observe(results.append)
+        graph.publish_many(IN, [1, 2], times=[0, 1], keys=["a", "a"])
+        graph.publish_many(IN, [0] * 40, times=[second * 10**9 for second in range(1, 41)], keys=["b"] * 40)
+        failures = [text for _, text in graph.failures()[1]]
+        assert failures == ["ValueError: broken (in the timer of key 'a' for time 10)"] * 6
+        broken.clear()
+        if is_restored:
+            operator.restore(operator.checkpoint())
+        graph.publish(IN, 0, time=(41 if is_restored else 70) * 10**9, key="b")
+    assert results == [103, 203]
+
+
+class Account(pydantic.BaseModel, extra="allow"):
+    total: int = 0
+    unset: int = 0
+    _visits: int = pydantic.PrivateAttr(0)
+
+    def visit(self, number: int) -> Account:
+        self.total += number
+        self._visits += 1
+        return self
+
+
+def test_a_saved_model_keeps_its_private_attributes_extra_fields_and_what_was_set() -> None:
+    accounts: list[Account] = []
+    initial = Account.model_validate({"note": "extra"})
+    with Graph() as graph:
+        operator = graph.pipe(IN).scan(Account.visit, initial).observe(accounts.append)
+        graph.publish(IN, 1)
+        operator.restore(operator.checkpoint())
+        graph.publish(IN, 2)
+    assert accounts[-1] == initial.visit(1).visit(2)
+    assert accounts[-1].model_dump(exclude_unset=True) == {"total": 3, "note": "extra"}

@@ -48,7 +48,7 @@ impl Engine {
     pub fn resume_side(&mut self, side: SideItem, outcome: Outcome) {
         match outcome {
             Outcome::Value(value) => self.land(side.node, side.route, side.item.with(value)),
-            Outcome::Failed(why) => self.fail(side.node, why),
+            Outcome::Failed(why) => self.fail_at(side.node, 0, why),
             _ => {}
         }
     }

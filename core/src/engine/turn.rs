@@ -6,6 +6,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use super::blame::about_result;
 use super::{Engine, Kind, Moment, RunCall, SideItem};
 use crate::brief::Brief;
 use crate::event::{Event, EventId};
@@ -15,9 +16,6 @@ use crate::operator::{Fate, Item, MAIN, Move, PROGRESS, WATERMARK};
 use crate::payload::Payload;
 use crate::registry::DropReason;
 use crate::value::Value;
-
-/// Number of failures kept until the caller takes them. All are counted.
-const FAILURES_MAX: usize = 256;
 
 /// What the caller has to do next.
 #[derive(Debug)]
@@ -188,7 +186,7 @@ impl Engine {
                 if !self.reserved.is_empty() {
                     self.turn_reserved = self.reserved.remove(&event.id());
                 }
-                self.origin = Some(event.id());
+                self.origin = Some((route, event.id()));
                 self.arrive(route, &event);
             }
         }
@@ -466,6 +464,9 @@ impl Engine {
             self.account(id, entry);
         }
         for why in out.failures.drain(..) {
+            self.fail_at(id, stage, why);
+        }
+        for why in out.failed_results.drain(..) {
             self.fail(id, why);
         }
         let below = self.stack.len();
@@ -520,17 +521,6 @@ impl Engine {
             }
             Fate::DroppedHeld(reason) => row.drop_pending(reason, 1),
         }
-    }
-
-    /// Count a failure and keep its message for the caller.
-    pub(super) fn fail(&mut self, id: u32, why: String) {
-        if let Some(node) = self.nodes.get_mut(&id) {
-            node.failed += 1;
-        }
-        if self.failures.len() >= FAILURES_MAX {
-            self.failures.pop_front();
-        }
-        self.failures.push_back((id, why, self.origin));
     }
 
     /// Pass the watermark of a stage to the one that follows it.
@@ -633,7 +623,12 @@ impl Engine {
             return;
         };
         match (outcome, function) {
-            (Outcome::Failed(why), _) => self.fail(id, why),
+            (Outcome::Failed(mut why), _) => {
+                if self.gets_collected(id, stage) {
+                    why = about_result(&why, item.key.as_deref(), item.time);
+                }
+                self.fail_at(id, stage, why);
+            }
             (Outcome::Discard, None) => node.emitted += 1,
             (Outcome::Discard, Some(_)) => {}
             (Outcome::Value(value), None) => {
@@ -659,8 +654,9 @@ impl Engine {
                         item,
                     });
                 }
-                None => self.fail(
+                None => self.fail_at(
                     id,
+                    stage,
                     "the partition key is not a text, int, float or bool".into(),
                 ),
             },

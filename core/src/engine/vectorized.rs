@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::blame::{AT_END, about_result};
 use super::newest::last_of_keys;
 use super::{Engine, Kind, Outcome, Step};
 use crate::event::Event;
@@ -43,10 +44,10 @@ pub(super) struct Execution {
     order: u32,
     /// Calls of direct observers: (index of the value that caused the call, order of arrival, edge, event).
     observed: Vec<(u32, u32, u32, Arc<Event>)>,
-    /// Failures of nodes: (index of the value that caused it, node, message).
-    failed: Vec<(u32, u32, String)>,
-    /// The event of the first value.
-    first: Option<crate::event::EventId>,
+    /// Failures of nodes: (index of the value that caused it, node, stage, message).
+    failed: Vec<(u32, u32, usize, String)>,
+    /// The event of the first value, with its route.
+    first: Option<(usize, crate::event::EventId)>,
 }
 
 /// A callback to run on many items.
@@ -104,7 +105,7 @@ impl Execution {
             Load::Events(events) => events.first().map(|(_, event)| event.id()),
         };
         Self {
-            first,
+            first: first.map(|first| (route, first)),
             start: Some((route, ingest, load)),
             ..Self::default()
         }
@@ -149,14 +150,14 @@ impl Engine {
     /// Finish the run: queue failures and calls of observers, in the order of the values that caused them.
     fn end(&mut self, mut execution: Execution) {
         execution.failed.sort_by_key(|failed| failed.0);
-        for (row, id, why) in execution.failed {
+        for (row, id, stage, why) in execution.failed {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.failed += 1;
                 node.entered = crate::event::EventId::default();
             }
-            let origin = execution.first.map(|first| crate::event::EventId {
-                seq: first.seq + u64::from(row),
-                ..first
+            let origin = execution.first.and_then(|(route, mut event)| {
+                event.seq += u64::from(row);
+                self.blame((route, event), id, stage)
             });
             self.failures.push_back((id, why, origin));
         }
@@ -465,12 +466,22 @@ impl Engine {
                 // In the same order as `spill`: last item first.
                 done.sides[before..].reverse();
                 let why = out.failures.drain(..);
-                execution.failed.extend(why.map(|why| (row, at.0, why)));
+                execution
+                    .failed
+                    .extend(why.map(|why| (row, at.0, at.1, why)));
+                let why = out.failed_results.drain(..);
+                execution
+                    .failed
+                    .extend(why.map(|why| (row, at.0, AT_END, why)));
             }
+            let why = out.failed_results.drain(..);
+            execution
+                .failed
+                .extend(why.map(|why| (0, at.0, AT_END, why)));
             let faults = out.faults.drain(..);
             execution
                 .failed
-                .extend(faults.map(|(row, why)| (row, at.0, why.into())));
+                .extend(faults.map(|(row, why)| (row, at.0, at.1, why.into())));
             if timed && let Some(deadline) = operator.deadline() {
                 self.due = self.due.min(deadline);
             }
@@ -534,6 +545,7 @@ impl Engine {
                 None => execution.failed.push((
                     row,
                     id,
+                    AT_END,
                     "a result does not fit the schema of its route".into(),
                 )),
             }
@@ -613,7 +625,7 @@ impl Engine {
             match (batch, made) {
                 (mark @ Batch::Mark(_), _) => next.push(mark),
                 (Batch::Chunk(mut chunk), Made::Column(picks, values, failed)) => {
-                    let row = |(row, why)| (chunk.row(row as usize), id, why);
+                    let row = |(row, why)| (chunk.row(row as usize), id, stage, why);
                     execution.failed.extend(failed.into_iter().map(row));
                     if let Some(picks) = picks {
                         chunk.values = Column::Same(Value::None);
@@ -624,10 +636,17 @@ impl Engine {
                 }
                 (batch, Made::Each(outcomes)) => {
                     let mut items = Vec::with_capacity(outcomes.len());
-                    for ((row, item), outcome) in batch.into_items().into_iter().zip(outcomes) {
+                    for ((row, item), mut outcome) in batch.into_items().into_iter().zip(outcomes) {
                         taken += u64::from(matches!(outcome, Outcome::Discard));
+                        if let Outcome::Failed(why) = &mut outcome
+                            && self.gets_collected(id, stage)
+                        {
+                            *why = about_result(why, item.key.as_deref(), item.time);
+                        }
                         let failed = outcome_of(item, outcome, |item| items.push((row, item)));
-                        execution.failed.extend(failed.map(|why| (row, id, why)));
+                        execution
+                            .failed
+                            .extend(failed.map(|why| (row, id, stage, why)));
                     }
                     next.push(Batch::Items(items));
                 }

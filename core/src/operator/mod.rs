@@ -212,6 +212,8 @@ pub struct Out {
     pub(crate) items: Vec<(usize, Item)>,
     pub(crate) moves: Vec<Move>,
     pub(crate) failures: Vec<String>,
+    /// Failures of results, which are not those of the present item.
+    pub(crate) failed_results: Vec<String>,
     /// Failures of rows of a chunk.
     pub(crate) faults: Vec<(u32, &'static str)>,
     pub(crate) more: bool,
@@ -289,6 +291,11 @@ impl Out {
         self.failures.push(why.into());
     }
 
+    /// Like `fail`, for a timer or a window. The present item has only moved the time, and is not to blame.
+    pub fn fail_result(&mut self, why: impl Into<String>) {
+        self.failed_results.push(why.into());
+    }
+
     /// Like `fail`, for the row of a chunk that the value `row` of the run caused.
     pub fn fail_row(&mut self, row: u32, why: &'static str) {
         self.faults.push((row, why));
@@ -305,7 +312,8 @@ impl Out {
         let alone = self.items.len() == 1
             && self.items[0].0 == MAIN
             && self.moves.is_empty()
-            && self.failures.is_empty();
+            && self.failures.is_empty()
+            && self.failed_results.is_empty();
         if alone {
             return self.items.pop().map(|(_, item)| item);
         }

@@ -185,6 +185,8 @@ impl Kind {
     const FORGOTTEN: i64 = 2;
     /// The value is the message of a failure.
     const FAILED: i64 = 3;
+    /// The same for a timer.
+    const TIMER_FAILED: i64 = 4;
 }
 
 struct KeyResults {
@@ -224,6 +226,7 @@ impl KeyResults {
             }
             (Kind::FORGOTTEN, _) => self.latest.remove(&key),
             (Kind::FAILED, Value::Str(why)) => out.fail(&**why),
+            (Kind::TIMER_FAILED, Value::Str(why)) => out.fail_result(&**why),
             _ => return None,
         }
         Some(())

@@ -252,7 +252,7 @@ impl<P: Panes> Windowed<P> {
                 item.mark(mark);
                 out.emit(self.with_bounds(item, pane.bounds));
             }
-            Err(fault) => out.fail(fault),
+            Err(fault) => out.fail_result(fault),
         }
     }
 

@@ -4,13 +4,13 @@ The states and timers are in Python. The engine has the watermark and the lineag
 
 Invariants
 - Timers fire in the order of their times, then of their keys, and before any value that is later than the watermark.
-- A call that raises changes no timer, assigns no value, and emits nothing.
+- A call works on a copy of its key's value. If it raises, it has changed no value and no timer, and emits nothing.
+- A timer that has failed stays, and is tried again. The later timers of its key wait for it; other keys and values do not.
 - A key with a timer does not expire.
 """
 
 from __future__ import annotations
 
-import copy
 import heapq
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Generic, Self, TypeAlias, TypeVar
@@ -19,7 +19,7 @@ from meshfold._native import refuse_coroutine
 from meshfold.core.concurrency.async_functions import refuse_async
 from meshfold.core.durations import Instant, instant_ns
 from meshfold.core.errors import WiringError
-from meshfold.core.operators.stage import Fold
+from meshfold.core.operators.stage import Fold, working_copy
 
 __all__ = ("KeyState", "Process")
 
@@ -30,6 +30,9 @@ _TAKEN: Final = 0
 _RESULT: Final = 1
 _FORGOTTEN: Final = 2
 _FAILED: Final = 3
+_TIMER_FAILED: Final = 4
+#: The least event time before a timer that has failed is tried again.
+_PAUSE_MIN_NS: Final = 10**9
 #: The watermark at the end of the input.
 _END: Final = (1 << 63) - 1
 
@@ -125,6 +128,8 @@ class Process(Fold):
         self._due: dict[str | None, int] = {}
         #: the same as a heap, with entries that no longer count. A tuple of the key sorts also without one
         self._heap: list[tuple[int, tuple[str, ...]]] = []
+        #: for a key and a timer that has failed: the watermark of the next try. A restart tries at once
+        self._retries: dict[str | None, tuple[int, int]] = {}
 
     def fresh(self) -> Self:
         """Return the same functions without states."""
@@ -133,6 +138,7 @@ class Process(Fold):
     def load(self, data: bytes) -> None:
         """See `Fold.load`."""
         super().load(data)
+        self._retries.clear()
         self._schedule_all()
 
     def __call__(
@@ -152,24 +158,33 @@ class Process(Fold):
     def _take(self, key: str | None, value: Any, time: int, watermark: int | None, rows: list[_Row]) -> None:
         entry: _Entry | None = self._states.get(key)
         # The watermark may be held back, but that must not decide whether a state has expired.
-        if entry is not None and not entry[2] and self._due_of(entry) < time:
+        if entry is not None and not entry[2] and self._due_of(key) < time:
             self._forget(key, rows)
             entry = None
-        kept, latest, timers = entry or (copy.deepcopy(self._initial), time, ())
+        kept, latest, timers = entry or (self._initial, time, ())
         state = KeyState(key, kept, time, watermark, timers, -_END if self._on_timer else _END)
-        if (results := _results(rows, self._step, state, value)) is not None:
+        try:
+            results = _results(self._step, state, value)
+        except Exception as error:  # noqa: BLE001 - counted as a failure; the other keys go on
+            rows.append(_failure(_FAILED, error))
+        else:
             rows.append((_TAKEN, key, time, None))
             self._keep(key, state, max(latest, time), results, rows)
 
     def _fire(self, key: str | None, time: int, watermark: int, rows: list[_Row]) -> None:
         kept, latest, timers = self._states[key]
-        timers = tuple(timer for timer in timers if timer != time)
-        self._states[key] = kept, latest, timers
-        state = KeyState(key, kept, time, watermark, timers, time + 1)
-        # An earlier version of the program may have set the timer.
-        if self._on_timer is not None and (results := _results(rows, self._on_timer, state)) is not None:
+        others = tuple(timer for timer in timers if timer != time)
+        state = KeyState(key, kept, time, watermark, others, time + 1)
+        try:
+            # An earlier version of the program may have set the timer.
+            results = [] if self._on_timer is None else _results(self._on_timer, state)
+        except Exception as error:  # noqa: BLE001 - counted as a failure; the other keys go on
+            rows.append(_failure(_TIMER_FAILED, error, f" (in the timer of key {key!r} for time {time})"))
+            self._retries[key] = time, watermark + max(watermark - time, _PAUSE_MIN_NS)
+            self._schedule(key)
+        else:
+            self._retries.pop(key, None)
             self._keep(key, state, latest, results, rows)
-        self._schedule(key)
 
     def _keep(
         self, key: str | None, state: KeyState[Any], latest: int, results: list[Any], rows: list[_Row]
@@ -184,17 +199,20 @@ class Process(Fold):
     def _forget(self, key: str | None, rows: list[_Row]) -> None:
         self._states.pop(key, None)
         self._due.pop(key, None)
+        self._retries.pop(key, None)
         rows.append((_FORGOTTEN, key, 0, None))
 
-    def _due_of(self, entry: _Entry) -> int:
-        """Return the time of a key's first timer, or else of its expiry."""
+    def _due_of(self, key: str | None) -> int:
+        """Return when a key's first timer is due, or else its expiry."""
+        entry: _Entry = self._states[key]
         _, latest, timers = entry
         if timers:
-            return timers[0]
+            failed, next_try = self._retries.get(key, (None, 0))
+            return next_try if failed == timers[0] else timers[0]
         return _END if self._expire_ns is None else latest + self._expire_ns
 
     def _schedule(self, key: str | None) -> None:
-        if key in self._states and (due := self._due_of(self._states[key])) < self._due.get(key, _END):
+        if key in self._states and (due := self._due_of(key)) < self._due.get(key, _END):
             self._due[key] = due
             heapq.heappush(self._heap, (due, () if key is None else (key,)))
 
@@ -211,37 +229,39 @@ class Process(Fold):
             if self._due.get(key) != due:
                 continue
             del self._due[key]
-            entry = self._states[key]
-            if self._due_of(entry) > due:
+            _, _, timers = self._states[key]
+            if self._due_of(key) > due:
                 self._schedule(key)
-            elif entry[2]:
-                self._fire(key, due, watermark, rows)
+            elif timers:
+                self._fire(key, timers[0], watermark, rows)
             else:
                 self._forget(key, rows)
         if len(self._heap) > 2 * len(self._due) + 1024:
             self._schedule_all()
 
     def _end(self, rows: list[_Row]) -> None:
-        """Fire the timers that are set now. Those that they set are dropped, because they might go on for ever."""
+        """Fire the timers that are set now. Those that they set or that fail are dropped: they might go on for ever."""
         timers = [(time, key) for key, (_, _, times) in self._states.items() for time in times]
         for time, key in sorted(timers, key=lambda timer: (timer[0], timer[1] or "")):
             if key in self._states and time in self._states[key][2]:
                 self._fire(key, time, time, rows)
         self._states = {key: (kept, latest, ()) for key, (kept, latest, _) in self._states.items()}
+        self._retries.clear()
         self._schedule_all()
 
 
-def _results(rows: list[_Row], function: Callable[..., Any], *arguments: Any) -> list[Any] | None:
-    """Return what a function returns or yields. If it raises, add the row of its failure, and return None."""
-    try:
-        results = function(*arguments)
-        if results is None:
-            return []
-        refuse_coroutine(results)
-        if isinstance(results, str | bytes | dict):
-            raise TypeError(f"yield the results, or return a list of them, not a {type(results).__name__}")
-        return list(results)
-    except Exception as error:  # noqa: BLE001 - counted as a failure; the other keys go on
-        why = f"{type(error).__name__}: {error}"
-        rows.append((_FAILED, None, 0, why.encode(errors="replace").decode()))
-        return None
+def _results(function: Callable[..., Any], state: KeyState[Any], *arguments: Any) -> list[Any]:
+    """Call a function with a copy of the state's value, and return what it returns or yields."""
+    state.value = working_copy(state.value)
+    results = function(state, *arguments)
+    if results is None:
+        return []
+    refuse_coroutine(results)
+    if isinstance(results, str | bytes | dict):
+        raise TypeError(f"yield the results, or return a list of them, not a {type(results).__name__}")
+    return list(results)
+
+
+def _failure(kind: int, error: Exception, where: str = "") -> _Row:
+    why = f"{type(error).__name__}: {error}{where}"
+    return kind, None, 0, why.encode(errors="replace").decode()

@@ -24,6 +24,9 @@ __all__ = ("load_state", "save_state")
 #: First byte of every saved state. Neither MessagePack nor UTF-8 text begins with it.
 _MARK: Final = b"\xc1"
 _PLAIN: Final = (type(None), bool, float, str, bytes)
+#: Beside the fields of a pydantic model: its private attributes, and the names of the fields that were set.
+_PRIVATE: Final = "__private__"
+_GIVEN: Final = "__given__"
 #: The factories of a `defaultdict` that can be restored.
 _FACTORIES: Final[dict[str, Any]] = {kind.__name__: kind for kind in (int, float, str, list, dict, set)}
 
@@ -116,7 +119,7 @@ def _parts(value: Any, own: type) -> Any:
         return ["numpy", value.dtype.str, kind.__name__ == "ndarray", list(value.shape), value.tobytes()]
     name = "" if kind is own else f"{kind.__module__}:{kind.__qualname__}"
     if isinstance(value, enum.Enum):
-        fields = {"": value.name}
+        fields: dict[str, Any] = {"": value.name}
     elif dataclasses.is_dataclass(value):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     elif isinstance(value, msgspec.Struct):
@@ -124,7 +127,7 @@ def _parts(value: Any, own: type) -> Any:
     elif isinstance(value, tuple) and (names := getattr(value, "_fields", None)):
         fields = dict(zip(names, value, strict=True))
     elif hasattr(kind, "model_construct"):
-        fields = dict(value)
+        fields = {**dict(value), _PRIVATE: value.__pydantic_private__, _GIVEN: sorted(value.model_fields_set)}
     else:
         raise TypeError(f"a {kind.__qualname__} cannot be restored")
     if _class(name, own) is not kind:
@@ -153,7 +156,7 @@ def _value(parts: Any, own: type) -> Any:
     if issubclass(kind, enum.Enum):
         return kind[fields[""]]
     if hasattr(kind, "model_construct"):
-        return kind.model_construct(**fields)
+        return _model(kind, fields)
     if not dataclasses.is_dataclass(kind):
         return kind(**fields)
     make: Any = kind
@@ -168,6 +171,16 @@ def _value(parts: Any, own: type) -> Any:
         # Restores the saved value even if `__post_init__` computed another one.
         object.__setattr__(made, field, item)
     return made
+
+
+def _model(kind: Any, fields: dict[str, Any]) -> Any:
+    """Return a pydantic model. Fields and private attributes that were not saved get their defaults."""
+    private: dict[str, Any] = fields.pop(_PRIVATE, None) or {}
+    given = set(fields.pop(_GIVEN, None) or ())
+    model = kind.model_construct(_fields_set=given, **fields)
+    if model.__pydantic_private__ is not None:
+        model.__pydantic_private__.update(private)
+    return model
 
 
 def _class(name: str, own: type) -> type | None:

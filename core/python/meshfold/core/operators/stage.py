@@ -6,7 +6,7 @@ import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from meshfold.core.concurrency.async_functions import refuse_async
 from meshfold.core.errors import WiringError
@@ -16,10 +16,12 @@ if TYPE_CHECKING:
     from meshfold.core.model.route import Route
     from meshfold.core.operators.pipeline import Pipeline
 
-__all__ = ("EachKey", "Fold", "Port", "Scan", "Stage", "Staged", "Stateful")
+__all__ = ("EachKey", "Fold", "Port", "Scan", "Stage", "Staged", "Stateful", "working_copy")
 
 #: The type of the values.
 T = TypeVar("T")
+
+_IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes))
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +108,18 @@ class EachKey(Stateful):
         return self._copies[key](value[1])
 
 
+def working_copy(state: Any) -> Any:
+    """Return a copy of one key's state for a function to change, so that the state is intact if the function raises."""
+    kind: Any = type(state)
+    if kind in _IMMUTABLE:
+        return state
+    if kind in (list, set, dict) and _IMMUTABLE.issuperset(
+        map(type, state.values() if kind is dict else state)
+    ):
+        return state.copy()
+    return copy.deepcopy(state)
+
+
 class Fold(ABC):
     """A function of the user with a state for each key, which begins as a copy of `initial`.
 
@@ -186,7 +200,7 @@ class Scan(Fold):
 
     def __call__(self, key: str | None, value: Any) -> Any:
         states = self._states
-        result = self._step(states[key] if key in states else copy.deepcopy(self._initial), value)
+        result = self._step(working_copy(states.get(key, self._initial)), value)
         if self._with_result:
             states[key], result = result
         else:

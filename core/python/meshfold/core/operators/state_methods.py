@@ -56,8 +56,8 @@ class StateMethods(Staged[T]):
     ) -> Pipeline[Any]:
         """Replace each value by a running result of its key: `state = f(state, value)`, or an aggregate over all values so far.
 
-        Each key begins with a copy of `initial`. If `f` raises, the state stays as it was. The states are part of the operator's
-        checkpoint. Taints of every value that entered a state stay on all its later results.
+        Each key begins with a copy of `initial`. `f` gets a deep copy of its key's state, so if it raises, the state stays as it was.
+        The states are part of the operator's checkpoint. Taints of every value that entered a state stay on all its later results.
 
         >>> with graph.pipe(celsius).scan(max, 0.0).stream() as highest:
         ...     numbers = graph.publish_many(celsius, [21.0, 23.0, 22.0])
@@ -101,7 +101,9 @@ class StateMethods(Staged[T]):
         watermark reaches a time that was given to `state.set_timer`. The watermark is that of `window`. Timers fire in the order of
         their times. A result has the key and `state.time`, the key's latest event as its parent, and the taints of all its events.
 
-        If a function raises, the failure is counted. It emits nothing, and what it has assigned or set does not count. States and
+        If a function raises, the failure is counted. It emits nothing, and what it has changed does not count: each call gets a deep
+        copy of its key's value, so keep that small. A timer that raises stays, and the later timers of its key wait for it. It is
+        tried again after a restart, and after pauses in event time that double. `Graph.finish` tries it a last time. States and
         timers are part of the operator's checkpoint.
 
         >>> def heat(state: KeyState[float], value: float) -> None:
