@@ -231,7 +231,7 @@ async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
         own = route("hub", "line", "own", schema=Schema.int())
         log = parts_of(hub).store.routes.log
         shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
-        monkeypatch.setattr(log, "declare", lambda *_: asyncio.Event().wait())
+        monkeypatch.setattr(log, "declare", lambda *_, **__: asyncio.Event().wait())
         restart_server(mesh, lambda _: None)
         await eventually(lambda: log.jetstream.reconnected_at)
         log.jetstream.reconnected_at = parts_of(hub).scope.loop.time() - 2 * WAIT_S
@@ -598,7 +598,7 @@ async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> 
 async def test_a_share_closes_although_its_first_cancellation_is_lost(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def declare(*args: object) -> None:
+    async def declare(*args: object, **options: object) -> None:
         asking.set()
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.Event().wait()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import threading
 import time
@@ -362,7 +363,7 @@ async def test_consumers_end_with_their_grant_and_those_of_others_stay(
         grant = await issue(mesh, operator, folder.keys.node_pub, COUNTS.address)
         async with guest_of(folder) as guest:
             listener = await follow(mesh, folder, guest)
-        async with mesh.node("outsider") as other:
+        async with contextlib.AsyncExitStack() as stack, mesh.node("outsider") as other:
             events = collect(other)
             await other.read(COUNTS, since="first").ready(WAIT_S)
             await eventually(lambda: values(events) == [1])
@@ -376,7 +377,7 @@ async def test_consumers_end_with_their_grant_and_those_of_others_stay(
                 else:
                     await hub.__aexit__(None, None, None)
                     start_with(monkeypatch, (LATER_S,))
-                    await hub.__aenter__()
+                    hub = await stack.enter_async_context(mesh.node("hub"))
                 async with asyncio.timeout(WAIT_S):
                     while grant.tag in (readers := await readers_at(hub)):
                         pass
