@@ -127,7 +127,7 @@ def _parts(value: Any, own: type) -> Any:
     elif isinstance(value, tuple) and (names := getattr(value, "_fields", None)):
         fields = dict(zip(names, value, strict=True))
     elif hasattr(kind, "model_construct"):
-        fields = {**dict(value), _PRIVATE: value.__pydantic_private__, _GIVEN: sorted(value.model_fields_set)}
+        fields = _model_fields(value)
     else:
         raise TypeError(f"a {kind.__qualname__} cannot be restored")
     if _class(name, own) is not kind:
@@ -135,6 +135,11 @@ def _parts(value: Any, own: type) -> Any:
             f"{kind.__qualname__} is not defined at the top level of a module, so it cannot be restored"
         )
     return ["record", name, *(part for field, item in fields.items() for part in (field, _parts(item, own)))]
+
+
+def _model_fields(model: Any) -> dict[str, Any]:
+    """The fields of a pydantic model, its private attributes, and the names of the fields that were given."""
+    return {**dict(model), _PRIVATE: model.__pydantic_private__, _GIVEN: sorted(model.model_fields_set)}
 
 
 def _value(parts: Any, own: type) -> Any:
