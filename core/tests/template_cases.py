@@ -322,8 +322,8 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     "interval": [
         ("usual", {"every": 2}, f"{beat(1, 0)}; + 1; + 2; {beat(2, 3)}; + 1; {beat(3, 4)}"),
         ("empty", {"every": 0}, "refused every"),
-        ("wrong", {"every": "1s"}, "refused Expected `float`"),
-        ("extreme", {"every": 1, "now": False, "most": 1}, f"+ 1e6; {beat(1, 10**6, 999_999)}; + 5"),
+        ("wrong", {"every": "soon"}, "refused every"),
+        ("extreme", {"every": "1s", "now": False, "most": 1}, f"+ 1e6; {beat(1, 10**6, 999_999)}; + 5"),
     ],
     "cron": [
         ("usual", {"schedule": "@hourly"}, "+ 3599; + 1; out > {'time': 3600_000_000_000, 'schedule': '@hourly'}; + 3599"),

@@ -130,8 +130,9 @@ def test_values_without_columns_are_refused_when_they_are_asked_for(r: Any) -> N
     graph = Graph()
     with pytest.raises(WiringError, match="no columns"):
         graph.observe(r, print, columns=True)
+    stream = graph.stream(r)
     with pytest.raises(WiringError, match="no columns"):
-        next(graph.stream(r).columns(timeout=0))
+        next(stream.columns(timeout=0))
     assert [edge.kind for edge in graph.flow.edges()] == ["stream"]
 
 

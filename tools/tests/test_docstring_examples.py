@@ -12,7 +12,7 @@ from typing import Any
 
 import api_pages
 import pytest
-from meshfold import core
+from meshfold import call, core
 from meshfold.core import Graph, Schema, actors, errors, route
 
 #: Methods of `Graph` without an example.
@@ -42,7 +42,7 @@ def names() -> dict[str, Any]:
     }
     known = {name: getattr(room, name) for room in (core, actors, errors) for name in room.__all__}
     found = {**known, **streams, **more}
-    found.update(graph=Graph(name="kiln"))
+    found.update(graph=Graph(name="kiln"), call=call)
     return found
 
 
