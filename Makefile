@@ -38,7 +38,7 @@ up:
 
 test: bootstrap
 	cargo test --locked --workspace -- --quiet
-	$(PYTEST) $(PARALLEL) -m "not slow and not soak and not deploy" $(ARGS)
+	$(PYTEST) $(PARALLEL) -m "not slow and not soak and not deploy and not peers" $(ARGS)
 
 test-slow: bootstrap
 	$(PYTEST) $(PARALLEL) -m "slow and not soak" $(ARGS)
@@ -79,7 +79,7 @@ clippy:
 
 types: packages
 	$(BIN)/python -m mypy
-	MYPYPATH=tools:core/tests:helm/tests:mesh/tests/support:ops/tests/support:security/tests:consensus/tests $(BIN)/python -m mypy $(sort tools benchmarks $(filter-out tools/% benchmarks/%,$(wildcard */tests)))
+	MYPYPATH=tools:core/tests:helm/tests:mesh/tests/support:ops/tests/support:connectors/tests/support:security/tests:consensus/tests $(BIN)/python -m mypy $(sort tools benchmarks $(filter-out tools/% benchmarks/%,$(wildcard */tests)))
 	MYPYPATH=tools:integration/containers:helm/cluster $(BIN)/python -m mypy integration/containers helm/cluster
 	$(BIN)/pyright --pythonpath $(BIN)/python
 

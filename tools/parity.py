@@ -24,7 +24,7 @@ SOURCE = ROOT / "docs/parity.toml"
 TARGET = ROOT / "docs/parity.md"
 #: The rows of docs/hostile.toml begin with this letter.
 HOSTILE = "H"
-PLACES = ("core", "security", "consensus", "mesh", "ops", "testing", "integration", "examples")
+PLACES = ("core", "security", "consensus", "mesh", "connectors", "ops", "testing", "integration", "examples")
 #: Marks of tests that may be skipped or may fail.
 DOUBTFUL = ("skip", "skipif", "xfail")
 TESTS_SHOWN_MAX = 3

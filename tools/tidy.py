@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("core", "security", "consensus", "mesh", "ops", "testing")
+PACKAGES = ("core", "security", "consensus", "mesh", "connectors", "ops", "testing")
 WITH_README = (*PACKAGES, "native", "benchmarks", "examples", "integration", "helm", "tools")
 TOP = Path("mesh/python/meshfold/__init__.py")
 VAGUE_NAMES = ("one", "found")
@@ -34,7 +34,7 @@ LONG_FILES = {
 #: Generated files and licences. Their length and their words are not checked.
 GENERATED = ("Cargo.lock", "LICENSE", "requirements/", "docs/reference/api/", "docs/reference/commands.md")
 #: The code in which every task has an owner, and the file whose task belongs to the user who gets the `Reply`.
-OWNED_TASKS = ("consensus/python/", "mesh/python/", "ops/python/")
+OWNED_TASKS = ("consensus/python/", "mesh/python/", "connectors/python/", "ops/python/")
 REPLY = "mesh/python/meshfold/mesh/base/reply.py"
 TEXT_SUFFIXES = {
     ".py",

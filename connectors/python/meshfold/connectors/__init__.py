@@ -1,0 +1,3 @@
+"""Sources and sinks for other systems."""
+
+__all__ = ()
