@@ -27,6 +27,7 @@ mod job_table;
 mod mailbox;
 mod many;
 mod nodes;
+mod noise;
 mod observers;
 mod placeholders;
 mod publish;
@@ -105,6 +106,8 @@ mod _native {
     use crate::nodes::{
         check_stage, install_operator, keep_transcript, operators, run_timers, transcript,
     };
+    #[pymodule_export]
+    use crate::noise::{NoiseHandshake, NoiseSession};
     #[pymodule_export]
     use crate::observers::refuse_coroutine;
     #[pymodule_export]

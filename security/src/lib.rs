@@ -3,14 +3,16 @@
 //!
 //! Python (`meshfold.security`) decides which key a frame needs, who may send it, and what is refused. This crate has
 //! the primitives and the layout of MF1 (see `docs/wire.md`). It needs no clock and no randomness, because nonces are
-//! counters.
+//! counters. Only the handshake between sites, which is Noise, draws random keys.
 
 #![forbid(unsafe_code)]
 
 mod frame;
+mod noise;
 mod section;
 mod sign;
 
 pub use frame::{Event, FrameError, HEADER_BYTES, Limits, RouteSeal, SIGNATURE_BYTES, Seat};
+pub use noise::{Handshake, Session};
 pub use section::{SectionKey, TAG_BYTES};
 pub use sign::{SigningKey, VerifyingKey, sha256};

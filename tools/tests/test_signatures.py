@@ -28,6 +28,7 @@ OTHERS = {
     "Node wait_s",
     "Restart times",
     "Retry times",
+    "Route delay",
     "Route keep",
     "SimulatedMesh.bandwidth bytes_per_s",
     "Tracing.start records_per_s",

@@ -7,22 +7,22 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from linking import MARKER, SECRET, End, Simulation, forge
+from linking import MARKER, End, Simulation, forge
 from meshfold.core.errors import StoreUnavailable
 from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites import Budget, Rules
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.messages import (
     RANGES_MAX,
-    Data,
+    Closing,
     LaneReceipt,
     Mark,
     Message,
     Offer,
-    Packet,
     Parcel,
+    ParcelPiece,
     Signed,
-    decode,
+    decode_statement,
     encode,
 )
 from meshfold.mesh.store.position import Seen
@@ -123,6 +123,8 @@ def test_a_site_that_stays_away_gets_a_signed_record_of_what_it_missed() -> None
         sim.a.publish("x")
         sim.settle()
         sim.loss = 1.0
+        sim.step(100)
+        assert sim.a.journal.totals.away
         for _ in range(3):
             sim.a.publish("x")
         sim.step(250)
@@ -132,7 +134,7 @@ def test_a_site_that_stays_away_gets_a_signed_record_of_what_it_missed() -> None
         assert sim.b.stored["x"] == sim.a.published["x"][::4]
         assert lane.missed == sim.a.journal.outgoing["x"].missed == 30
         (gap,) = lane.gaps
-        offer = decode(check_statement(link_id(SECRET), sim.a.card, gap.offer))
+        offer = decode_statement(check_statement(link_id(sim.a.card, sim.b.card), sim.a.card, gap.offer))
         assert isinstance(offer, Offer) and (gap.after.events, offer.floor.events) == (10, 40)
 
 
@@ -171,14 +173,15 @@ def test_a_relay_reads_and_alters_nothing_in_10000_attempts() -> None:
         sim.settle()
         assert (sim.a.stored, sim.b.stored) == (sim.b.published, sim.a.published)
         wire = b"".join(sim.seen)
-        assert not any(secret in wire for secret in (MARKER, SECRET, sim.a.card.node_pub, sim.b.card.cluster))
+        assert not any(secret in wire for secret in (MARKER, *sim.a.card[:2], sim.b.card.tunnel_pub))
 
 
-def test_the_secret_of_a_used_token_does_not_replace_the_other_end() -> None:
+def test_no_other_key_replaces_the_other_end() -> None:
     with closing(Simulation(0, Rules())) as sim, closing(Simulation(1, Rules())) as thieves:
         sim.a.publish("x")
-        thief: End = thieves.a
+        thief: End = thieves.b
         thief.peer = sim.a.card
+        thief.restart()
         ends = sim.ends
         sim.ends = (sim.a, thief)
         sim.step(50)
@@ -199,8 +202,9 @@ def test_impossible_statements_of_the_other_end_are_refused() -> None:
             Signed(tunnel.sign(encode(huge))),
             [3, 1],
         ):
-            sim.a.endpoint.receive(tunnel.seal(encode((message, False))), sim.now)
-        assert sim.a.journal.totals.rejected == {"unsigned": 1, "sig": 1, "limit": 1, "decode": 1}
+            sim.inject(sim.b, message)
+            sim.step(2)
+        assert sim.a.journal.totals.rejected == {"sig": 1, "limit": 1, "decode": 2}
         assert not sim.a.journal.lanes
 
 
@@ -239,7 +243,7 @@ def test_metadata_goes_on_when_payloads_have_used_their_part_of_the_budget() -> 
             sim.a.publish("x" + METADATA, 200)
             sim.step()
         sim.step(5)
-        assert (len(sim.b.stored["x"]), len(sim.b.stored["x" + METADATA])) == (16, 50)
+        assert (len(sim.b.stored["x"]), len(sim.b.stored["x" + METADATA])) == (15, 50)
 
 
 def test_the_budget_and_priority_of_the_receiver_hold_for_a_sender_without_any() -> None:
@@ -249,7 +253,7 @@ def test_the_budget_and_priority_of_the_receiver_hold_for_a_sender_without_any()
         for route in ("bulk", "orders.new") * 30:
             sim.a.publish(route, 50_000)
         sim.step(50)
-        assert {route: len(got) for route, got in sim.b.stored.items()} == {"orders.new": 20}
+        assert {route: len(got) for route, got in sim.b.stored.items()} == {"orders.new": 19}
 
 
 def test_a_full_disk_confirms_nothing_that_it_does_not_hold(tmp_path: Path) -> None:
@@ -270,10 +274,8 @@ def test_a_full_disk_confirms_nothing_that_it_does_not_hold(tmp_path: Path) -> N
         assert sim.b.stored == sim.a.published
 
 
-@pytest.mark.parametrize(("size_max", "offers_arrive"), [(900, True), (100, False)])
-def test_the_receiver_notices_a_relay_that_passes_only_small_messages(
-    size_max: int, offers_arrive: bool
-) -> None:
+@pytest.mark.parametrize("size_max", [900, 100])
+def test_the_receiver_notices_a_relay_that_passes_only_small_messages(size_max: int) -> None:
     with closing(Simulation(0, Rules())) as sim:
         sim.a.publish("x")
         sim.settle()
@@ -281,11 +283,10 @@ def test_the_receiver_notices_a_relay_that_passes_only_small_messages(
         journal = sim.b.journal
         sim.a.publish("x")
         sim.step(50)
-        assert journal.totals.sender_behind
-        assert (journal.lag_ms(journal.incoming["x"], sim.now.wall_ms) > 45_000) == offers_arrive
+        assert journal.totals.sender_behind and not journal.totals.away
         sim.size_max = 2**20
         sim.settle()
-        assert not journal.totals.sender_behind and not journal.lag_ms(journal.incoming["x"], sim.now.wall_ms)
+        assert not journal.totals.sender_behind and not journal.lag_ms(journal.incoming["x"])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -331,7 +332,7 @@ def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
             ours = victim.journal.outgoing["x"]
             theirs = bytes([serial // 20] * 8)
             early = tuple((number(), number()) for _ in range(rng.randrange(3)))
-            asked = victim.endpoint._senders["x"]._serial
+            asked = victim.endpoint._meeting.senders["x"]._offers.serial
             statements = (
                 Offer(
                     theirs,
@@ -347,12 +348,14 @@ def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
                 ),
             )
             lies: list[Message] = [Signed(tunnel.sign(encode(statement))) for statement in statements]
-            lies += [Data(theirs, number(), Parcel(1, b"", b"?"), (number(), number())) for _ in range(4)]
-            for lie in lies:
-                victim.endpoint.receive(tunnel.seal(encode(Packet(lie))), sim.now)
+            lies += [
+                ParcelPiece(theirs, number(), 0, Closing(1, 0, (number(), number())), b"?") for _ in range(4)
+            ]
+            lies.append(ParcelPiece(theirs, number(), rng.choice((0, 600)), None, bytes(600)))
+            sim.inject(sim.b, *lies)
             victim.publish("x")
             sim.step()
-            assert all(victim.journal.lag_ms(lane, sim.now.wall_ms) >= 0 for lane in victim.journal.lanes)
+            assert all(victim.journal.lag_ms(lane) >= 0 for lane in victim.journal.lanes)
         assert victim.stored
         for one in sim.ends:
             one.restart()

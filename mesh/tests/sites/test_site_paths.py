@@ -141,7 +141,7 @@ async def test_an_end_says_what_its_login_at_the_relay_lacks(
     try:
         async with pair(tmp_path, relay.server.url) as (oslo, bergen):
             await reports(relay.login("end", Permissions(pub=wrong, sub=right)), SUBJECTS_DENIED)
-            await reports(None, "--relay-creds")
+            await reports(None, "MESHFOLD_RELAY_CREDS")
             await reports(relay.login("end", Permissions(pub=right, sub=wrong)), SUBJECTS_DENIED)
             login = relay.login("end", Permissions(pub=right, sub=right))
             async with end(oslo, bergen, login=login), end(bergen, oslo, login=login):

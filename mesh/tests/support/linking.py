@@ -16,9 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from meshfold.core import Route
-from meshfold.core.errors import (
-    FrameRejected,
-)
 from meshfold.mesh import Node, sites
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.node.local import LocalMesh
@@ -32,25 +29,26 @@ from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.mesh.transport.broker.server import find_server, guarded
 from meshfold.security import NodeKeys
-from meshfold.security.tunnel import Card, Tunnel
+from meshfold.security.tunnel import Card, LinkKey, Tunnel
 from storing import COUNTS, POLL_S, collect, eventually
 from waiting import WAIT_S
 
 RULES = Rules(routes=("read.logical.edge.line.>",), interval_s=0.2, keep_bytes=2**24)
 Pair = tuple[LocalMesh, LocalMesh]
-SECRET = bytes(range(32))
 MARKER = b"what the relay must not see"
 
 
 class End:
-    """A real endpoint, tunnel and journal. Lists stand for the store of its mesh."""
+    """A real endpoint, tunnel and journal. Lists stand for the store of its mesh. `restart` starts it."""
 
     def __init__(self, rules: Rules, rng: random.Random) -> None:
         self.rules = rules
         self.rng = rng
-        self.keys = NodeKeys.generate()
-        self.card = Card(self.keys.node_pub, rng.randbytes(16), bytes(32), bytes(32))
-        self.peer: Card | None = None
+        self.key = LinkKey(rng.randbytes(32))
+        self.card = Card(self.key.sign_pub, rng.randbytes(16), bytes(32), bytes(32), self.key.tunnel_pub)
+        self.peer = self.card
+        self.joins = False
+        self.now = Now(0, 0)
         self.db = sqlite3.connect(":memory:")
         self.backup = sqlite3.connect(":memory:")
         self.published: dict[str, list[Parcel]] = {}
@@ -58,18 +56,14 @@ class End:
         self.denied: set[str] = set()
         #: parcels in each run
         self.run_length = 1
-        self.restart()
-
-    def _admit(self, card: Card) -> None:
-        if card != self.peer:
-            raise FrameRejected("member", "another end")
 
     def restart(self, *, from_backup: bool = False) -> None:
         self.db.rollback()
         if from_backup:
             self.backup.backup(self.db)
         self.journal = LinkJournal(self.db)
-        self.tunnel = Tunnel(self.keys, self.card, SECRET, self._admit)
+        self.journal.run_clock(lambda: self.now.mono_ms)
+        self.tunnel = Tunnel(self.key, self.card, self.peer, joins=self.joins)
         self.endpoint = Endpoint(
             self.tunnel,
             self.journal,
@@ -91,7 +85,7 @@ class End:
                 route, self.rng.randbytes(8), outgoing=True, latest=False
             )
             for parcel in parcels[lane.head.parcels :]:
-                journal.append(lane, parcel, now.wall_ms)
+                journal.append(lane, parcel)
                 lane.open_run.parcels = lane.head.parcels % self.run_length
                 journal.end_run(lane, 0 if lane.open_run.parcels else self.run_length)
         for route, lane in journal.incoming.items():
@@ -109,6 +103,9 @@ class Simulation:
         self.ends = self.a, self.b = End(rules, self.rng), End(rules, self.rng)
         self.a.peer = self.b.card
         self.b.peer = self.a.card
+        self.b.joins = True
+        self.a.restart()
+        self.b.restart()
         self.now = Now(0, 0)
         self.loss = self.disorder = 0.0
         self.delay_steps = 1
@@ -122,7 +119,7 @@ class Simulation:
         for _ in range(steps):
             self._steps += 1
             at_ms = self._steps * self.a.rules.interval_ms
-            self.now = Now(at_ms, at_ms)
+            self.now = self.a.now = self.b.now = Now(at_ms, at_ms)
             while self._path and self._path[0][0] <= self._steps:
                 _, _, to, message = heapq.heappop(self._path)
                 self.ends[to].endpoint.receive(message, self.now)
@@ -150,6 +147,11 @@ class Simulation:
             for route, lane in sender.journal.outgoing.items():
                 other = receiver.journal.incoming[route]
                 assert lane.head == lane.theirs == other.head == other.theirs
+
+    def inject(self, sender: End, *messages: Any) -> None:
+        """Put any messages on the line of an end, as if its endpoint had sent them."""
+        for message in messages:
+            sender.endpoint._line.send(message, self.now)
 
     def close(self) -> None:
         for end in self.ends:

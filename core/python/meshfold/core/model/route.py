@@ -32,6 +32,7 @@ U = TypeVar("U")
 Secrecy = Literal["sealed", "group", "none"]
 Contract = Literal["at_most_once", "at_least_once", "effectively_once", "latest"]
 _KEEP_S_MAX: Final = 366 * 86_400
+_DELAY_S_MAX: Final = 3600
 
 
 class Route(RouteBase, Generic[T]):
@@ -47,6 +48,8 @@ class Route(RouteBase, Generic[T]):
     #: whether and how the mesh stores its events, and for how long. A graph alone ignores both
     contract: Contract
     keep: str | None
+    #: how long a producer may collect events before it stores them
+    delay: str | None
 
     def __new__(
         cls,
@@ -56,6 +59,7 @@ class Route(RouteBase, Generic[T]):
         shreddable: bool = False,
         contract: Contract = "at_most_once",
         keep: str | None = None,
+        delay: str | None = None,
     ) -> Route[T]:
         if secrecy == "group" and addr.placeholders:
             raise WiringError(
@@ -70,6 +74,7 @@ class Route(RouteBase, Generic[T]):
         self.shreddable = shreddable
         self.contract = contract
         self.keep = keep
+        self.delay = delay
         return self
 
     @property
@@ -128,7 +133,9 @@ class Route(RouteBase, Generic[T]):
 
     def at(self, address: Address) -> Route[T]:
         """Return a route like this one, with another address."""
-        return Route(address, self.schema, self.secrecy, self.shreddable, self.contract, self.keep)
+        return Route(
+            address, self.schema, self.secrecy, self.shreddable, self.contract, self.keep, self.delay
+        )
 
     @classmethod
     def parse(cls, text: str, schema: Schema[T]) -> Route[T]:
@@ -156,7 +163,8 @@ class Route(RouteBase, Generic[T]):
         return Route(addr, schema, self.secrecy, self.shreddable)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self.addr, self.schema, self.secrecy, self.shreddable, self.contract, self.keep)
+        options = self.secrecy, self.shreddable, self.contract, self.keep, self.delay
+        return type(self), (self.addr, self.schema, *options)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Route) and other.addr == self.addr and other.schema.id == self.schema.id
@@ -171,6 +179,7 @@ class Route(RouteBase, Generic[T]):
 class _Options(TypedDict, total=False):
     keep: Duration | None
     contract: Contract | None
+    delay: Duration | None
     plane: str
     layer: str
     variant: str
@@ -203,6 +212,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     schema: Any = None,
     keep: Duration | None = None,
     contract: Contract | None = None,
+    delay: Duration | None = None,
     plane: str = "read",
     layer: str = "logical",
     variant: str = "meta",
@@ -225,6 +235,9 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     :param keep: makes the route durable: how long the mesh stores its events, such as `"7d"` or `"forever"`
     :param contract: what `Node.share` describes. None: `at_least_once` with `keep`, else `at_most_once`. Producers and
         readers follow it, unless they pass another one
+    :param delay: how long the producer of a durable route may collect events, at most an hour. They then share one frame, which
+        saves bytes on the disk and between sites. They wait in memory, so a crash loses them; closing the node and waiting for
+        `reached` store them at once
     :param plane: `read`, `write`, `state`, `query` or `debug`
     :param layer: `logical`, `raw`, `bulk`, `internal`, `shadow` or `ephemeral`
     :param variant: the role of the route on its plane, such as `meta`, `event`, `request` or `state`
@@ -242,7 +255,20 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     address = Address.of(*path_parts(path), plane=plane, layer=layer, variant=variant)
     contract = contract or ("at_most_once" if keep is None else "at_least_once")
     check_choice("contract", contract, get_args(Contract))
-    return Route(address, as_schema(schema), secrecy, shreddable, contract, _keep_text(keep, contract))
+    durations = _keep_text(keep, contract), _delay_text(delay, contract)
+    return Route(address, as_schema(schema), secrecy, shreddable, contract, *durations)
+
+
+def _delay_text(delay: Duration | None, contract: Contract) -> str | None:
+    if delay is None:
+        return None
+    if contract not in ("at_least_once", "latest"):
+        fix = 'leave it out, or use keep= or contract="latest"'
+        raise WiringError(f"delay= does not apply to `{contract}`", fix=fix, item="delay")
+    seconds = to_seconds(delay, "delay")
+    if not 0 < seconds <= _DELAY_S_MAX:
+        raise WiringError(f"delay cannot be {delay!r}", fix="use a time of at most an hour", item="delay")
+    return delay if isinstance(delay, str) else f"{math.ceil(seconds * 1000)}ms"
 
 
 def path_parts(path: Sequence[object]) -> tuple[str, str, str]:

@@ -62,6 +62,7 @@ class LinkReport(Record, frozen=True, kw_only=True):
     their_budget: SiteBudget | None
     heard_ms: Figure
     sender_behind: bool
-    #: by subject
+    #: by subject: those of this end, and those that the other one has told
     problems: dict[str, str]
+    their_problems: dict[str, str] = {}
     routes: Annotated[list[LaneRow], msgspec.Meta(max_length=4096)]

@@ -4,51 +4,62 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from itertools import groupby
-from typing import Final, NamedTuple
+from itertools import groupby, islice
+from typing import Final
 
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites.journal import LANES_MAX, LinkJournal
+from meshfold.mesh.sites.line import Line
+from meshfold.mesh.sites.liveness import SILENT_INTERVALS
 from meshfold.mesh.sites.messages import (
-    WINDOW_BYTES,
-    Ask,
-    Data,
+    PIECE_BYTES_MIN,
+    PROBLEM_CHARACTERS_MAX,
+    PROBLEMS_MAX,
+    Holding,
     LaneReceipt,
     Message,
+    NotePiece,
     Offer,
-    Packet,
-    Ping,
+    ParcelPiece,
+    Problems,
     Signed,
-    SiteAnswer,
-    decode,
-    decode_packet,
+    decode_statement,
     encode,
 )
+from meshfold.mesh.sites.meter import Meter, Now
+from meshfold.mesh.sites.notes import Note, NoteAssembly, NoteQueue
 from meshfold.mesh.sites.receiver import LaneReceiver
-from meshfold.mesh.sites.rules import ORDINARY, Budget, Rules
-from meshfold.mesh.sites.sender import LaneSender
-from meshfold.security.tunnel import HELLO, Tunnel, check_statement
+from meshfold.mesh.sites.rules import ORDINARY, Rules
+from meshfold.mesh.sites.sender import WAITING_INTERVALS, LaneSender
+from meshfold.security.tunnel import Tunnel, check_statement
 
-__all__ = ("SILENT_INTERVALS", "Endpoint", "Now")
+__all__ = ("BUDGET", "Endpoint", "Now")
 
-#: Intervals of silence after which an end asks for the other, and after which that counts as away.
-PING_INTERVALS: Final = 10
-SILENT_INTERVALS: Final = 30
-#: Hellos that are answered in `PING_INTERVALS`, so that replayed ones cannot use up the budget.
-GREETINGS_MAX: Final = 8
-#: Replies that wait for `poll`, and queries that wait to be taken.
-REPLIES_MAX: Final = 4 * LANES_MAX
-QUERIES_MAX: Final = 64
-#: The part of the budget and of the window that routes without priority may use, if others have it or metadata goes first.
+#: Receipts that wait for the line, and notes that wait to be taken.
+RECEIPTS_MAX: Final = 4 * LANES_MAX
+NOTES_MAX: Final = 4096
+#: The part of the budget that routes without priority may use, if others have it or metadata goes first.
 ORDINARY_SHARE: Final = 0.8
+#: The subject under which an end says that its budget makes it lag.
+BUDGET: Final = "budget"
 
 
-class Now(NamedTuple):
-    """The wall clock dates parcels and the budget's periods. The monotonic clock runs the timers."""
+class _Meeting:
+    """What an end knows for as long as neither starts again."""
 
-    wall_ms: int
-    mono_ms: int
+    def __init__(self, number: int, receiver: LaneReceiver) -> None:
+        self.number = number
+        self.receiver = receiver
+        self.senders: dict[str, LaneSender] = {}
+        #: by route
+        self.receipts: dict[str, LaneReceipt] = {}
+        self.urgent_notes = NoteQueue(urgent=True)
+        self.other_notes = NoteQueue(urgent=False)
+        self.assembly = NoteAssembly()
+        #: the problems that the other end knows, and since when
+        self.told: dict[str, str] | None = None
+        self.told_ms = 0
 
 
 class Endpoint:
@@ -76,178 +87,218 @@ class Endpoint:
         self._refusal = refusal
         self._new_id = new_id
         self._totals = journal.totals
-        self._out: list[bytes] = []
-        self._greeted_ms: deque[int] = deque(maxlen=GREETINGS_MAX)
+        self._meter = Meter(journal.totals, rules.budget)
+        self._line = Line(tunnel, journal.totals, self._meter, rules.interval_ms)
+        self._meeting = self._new_meeting()
         self._prune_ms = 0
-        self._behind = False
-        #: queries and answers that have arrived
-        self.queries: deque[Ask | SiteAnswer] = deque(maxlen=QUERIES_MAX)
-        self._begin()
+        #: when the budget last held something back
+        self._limited_ms: int | None = None
+        #: notes that have arrived
+        self.notes: deque[Note] = deque()
 
-    def _begin(self) -> None:
+    def _new_meeting(self) -> _Meeting:
         """Assume nothing about the other end: it may have started with another journal."""
-        self._senders: dict[str, LaneSender] = {}
-        self._receiver = LaneReceiver(self._journal, self._rules, self._refusal)
-        self._present_until_ms = self._call_ms = self._calls = 0
+        return _Meeting(self._line.meetings, LaneReceiver(self._journal, self._rules, self._refusal))
+
+    @property
+    def meetings(self) -> int:
+        """How often the ends have met anew, because one of them had started. Notes that were on their way then are lost."""
+        return self._line.meetings
+
+    def present(self, now: Now) -> bool:
+        """Return whether the other end answers."""
+        return self._line.is_present(now)
 
     def receive(self, message: bytes, now: Now) -> None:
         """Take any bytes from the path. Invalid ones are counted by reason, and change nothing else."""
-        try:
-            if len(self._out) >= REPLIES_MAX:
-                raise FrameRejected("limit", "too many replies wait")
-            if message.startswith(HELLO):
-                self._greet(message, now)
-                return
-            packet = decode_packet(self._tunnel.open(message))
-            self._take(packet.message, now)
-        except FrameRejected as error:
-            self._totals.reject(error.reason)
-            return
-        self._totals.sender_behind = packet.behind
-        self._totals.received_bytes += len(message)
-        self._totals.heard_ms = now.wall_ms
-        self._calls = 0
-        self._call_ms = now.mono_ms + PING_INTERVALS * self._rules.interval_ms
-        self._present_until_ms = now.mono_ms + SILENT_INTERVALS * self._rules.interval_ms
-
-    def _greet(self, hello: bytes, now: Now) -> None:
-        share = self._tunnel.peer_share
-        greeted = self._greeted_ms
-        reply = self._tunnel.greet(hello)
-        if share != self._tunnel.peer_share:
-            self._begin()
-            greeted.clear()
-        since_ms = now.mono_ms - PING_INTERVALS * self._rules.interval_ms
-        if reply is not None and (len(greeted) < GREETINGS_MAX or greeted[0] < since_ms):
-            greeted.append(now.mono_ms)
-            self._emit(reply)
+        messages = self._line.receive(message, now)
+        if self._meeting.number != self._line.meetings:
+            self._meeting = self._new_meeting()
+        for inner in messages:
+            try:
+                self._take(inner, now)
+            except FrameRejected as error:
+                self._totals.reject(error.reason)
 
     def _take(self, message: Message, now: Now) -> None:
-        if isinstance(message, Data):
-            self._receiver.take(message, now.wall_ms)
+        meeting = self._meeting
+        if isinstance(message, ParcelPiece):
+            meeting.receiver.take(message)
         elif isinstance(message, Signed):
             self._take_statement(message.statement, now)
-        elif isinstance(message, Ask | SiteAnswer):
-            self.queries.append(message)
-        elif not isinstance(message, Ping):
-            raise FrameRejected("unsigned", "a statement without a signature")
-        elif not message.answer:
-            self._send(Ping(answer=True))
+        elif isinstance(message, Holding):
+            if sender := self._sender_of(message.lane):
+                sender.lane.held = message.held
+        elif isinstance(message, Problems):
+            self._totals.their_problems = message.problems
+        elif (note := meeting.assembly.take(message, now.mono_ms)) is not None:
+            if len(self.notes) >= NOTES_MAX:
+                raise FrameRejected("limit", "too many notes wait")
+            self.notes.append(note)
+
+    def _sender_of(self, lane_id: bytes) -> LaneSender | None:
+        return next((sender for sender in self._meeting.senders.values() if sender.lane.id == lane_id), None)
 
     def _take_statement(self, statement: bytes, now: Now) -> None:
-        assert self._tunnel.peer is not None
-        message = decode(check_statement(self._tunnel.id, self._tunnel.peer, statement))
+        meeting = self._meeting
+        message = decode_statement(check_statement(self._tunnel.id, self._tunnel.theirs, statement))
         if isinstance(message, Offer):
-            self._sign(self._receiver.answer(message, statement, now.wall_ms))
-        elif isinstance(message, LaneReceipt):
-            for sender in self._senders.values():
-                if sender.lane.id == message.lane:
-                    sender.take(message, statement, now.wall_ms)
-        else:
-            raise FrameRejected("kind", "a statement that is neither an offer nor a receipt")
+            if len(meeting.receipts) >= RECEIPTS_MAX:
+                raise FrameRejected("limit", "too many receipts wait")
+            meeting.receipts[message.route] = meeting.receiver.answer(message, statement, now.wall_ms)
+        elif sender := self._sender_of(message.lane):
+            sender.take(message, statement, now.wall_ms)
 
-    def post(self, message: Ask | SiteAnswer, now: Now) -> bool:
-        """Send a query or an answer with the next `poll`. Return False if the other end is away or the budget is spent."""
-        possible = (
-            now.mono_ms < self._present_until_ms
-            and len(self._out) < QUERIES_MAX
-            and self._affords(ORDINARY_SHARE)
-        )
-        if possible:
-            self._send(message)
-        return possible
+    def post(
+        self, kind: str, body: bytes, now: Now, *, within_ms: int | None = None, urgent: bool = True
+    ) -> bool:
+        """Send a note with the next `poll`. Return False if the other end is away, the budget is spent or the queue is full.
 
-    @property
-    def _budget(self) -> Budget | None:
-        return self._rules.budget or self._totals.their_budget
+        Notes of one urgency arrive in order, and at most once.
 
-    def _affords(self, share: float) -> bool:
-        return self._budget is None or self._totals.spent_bytes < share * self._budget.size_bytes
+        :param within_ms: the other end drops it after this time, whatever its wall clock shows and however long the relay holds it
+        :param urgent: whether it goes before all events. Otherwise it takes turns with the routes that have no priority
+        """
+        until_ms = None if within_ms is None else now.mono_ms + within_ms
+        deadline_ms = None if until_ms is None else self._line.peer_clock.at(until_ms)
+        if not self.present(now) or self._meter.left_bytes(1 if urgent else ORDINARY_SHARE) <= 0:
+            return False
+        if until_ms is not None and (deadline_ms is None or until_ms <= now.mono_ms):
+            return False
+        queue = self._meeting.urgent_notes if urgent else self._meeting.other_notes
+        return queue.add(Note(kind, body, deadline_ms), until_ms)
 
     def poll(self, now: Now, *, online: bool = True) -> list[bytes]:
-        """Commit the journal, and return the messages to send. Call it after changes, and at least once in each interval.
+        """Commit the journal, and return the messages to send. Call it after changes, and after `pause_ms`.
 
         :param online: False while the path takes no messages; none are returned then
         """
-        rules = self._rules
-        self._renew_budget(now)
+        self._meter.renew(now)
         if now.mono_ms >= self._prune_ms:
-            self._prune_ms = now.mono_ms + rules.interval_ms
-            for lane in self._journal.lanes:
-                self._journal.prune(lane, now.wall_ms - int(rules.keep_s * 1000), rules.keep_bytes)
-            lags_ms = (self._journal.lag_ms(allowed.lane, now.wall_ms) for allowed in self._allowed_senders())
-            self._behind = max(lags_ms, default=0) > SILENT_INTERVALS * rules.interval_ms
-        if not online:
-            self._journal.commit()
-            return []
-        present = now.mono_ms < self._present_until_ms
-        if now.mono_ms >= self._call_ms:
-            self._calls = min(self._calls + 1, PING_INTERVALS)
-            self._call_ms = now.mono_ms + self._calls * rules.interval_ms
-            if not present:
-                self._emit(self._tunnel.hello())
-            if self._tunnel.peer is not None:
-                self._send(Ping(answer=False))
-        if present:
-            senders = self._allowed_senders()
-            self._send_parcels(senders)
-            for sender in senders:
-                self._sign(sender.offer(now.wall_ms, now.mono_ms, rules.interval_ms))
+            self._prune_ms = now.mono_ms + self._rules.interval_ms
+            self._prune()
+        self._line.start(now, online=online)
+        if self._line.room_bytes(now):
+            senders = sorted(self._allowed_senders(), key=self._rank_of)
+            self._send_answers(now)
+            self._send_pieces(deque([self._meeting.urgent_notes]), 1, now)
+            self._send_offers(senders, now)
+            self._send_lanes(senders, now)
+            self._send_offers(senders, now)
+        out = self._line.finish(now)
         self._journal.commit()
-        out = self._out
-        self._out = []
         return out
 
-    def _renew_budget(self, now: Now) -> None:
-        budget = self._budget
-        totals = self._totals
-        if budget is None:
-            totals.spent_bytes = 0
-        elif (period := now.wall_ms // 1000 // budget.period_s) != totals.period:
-            # What exceeded the budget is taken from the next periods. A clock that is set back gives nothing.
-            earned = max(0, period - totals.period) * budget.size_bytes
-            totals.period = period
-            totals.spent_bytes = max(0, totals.spent_bytes - earned)
+    def pause_ms(self, now: Now) -> int:
+        """Return how long no `poll` is needed, unless a message arrives or a lane or a problem changes."""
+        meeting = self._meeting
+        soonest_ms = self._rules.interval_ms // 2
+        pause_ms = self._line.due_ms(now) - now.mono_ms
+        if pause_ms <= 0:
+            # It waits for the allowance of control messages.
+            return soonest_ms
+        senders = meeting.senders
+        is_settled = (
+            not (meeting.receipts or meeting.urgent_notes or meeting.other_notes)
+            and all(route in senders and senders[route].is_settled for route in self._journal.outgoing)
+            and meeting.receiver.is_settled
+            and meeting.told == self._problems(now)
+        )
+        return pause_ms if is_settled or not self.present(now) else min(pause_ms, soonest_ms)
+
+    def _prune(self) -> None:
+        journal = self._journal
+        rules = self._rules
+        for lane in journal.lanes:
+            journal.prune(lane, journal.now_ms - int(rules.keep_s * 1000), rules.keep_bytes)
+        lag_ms = max(map(journal.lag_ms, journal.outgoing.values()), default=0)
+        self._line.behind = lag_ms > SILENT_INTERVALS * rules.interval_ms
+
+    def _problems(self, now: Now) -> dict[str, str]:
+        """Return what the other end should know about why this one does not send or store."""
+        problems: dict[str, str] = {}
+        since_ms = now.mono_ms - SILENT_INTERVALS * self._rules.interval_ms
+        if self._line.behind and self._limited_ms is not None and self._limited_ms > since_ms:
+            problems[BUDGET] = "it is spent, so events wait"
+        lanes = self._journal.outgoing.items()
+        if any(lane.backlog and not self._may_leave(route) for route, lane in lanes):
+            problems["sending"] = "events wait on routes that this end may not send now"
+        shown = islice((problems | self._totals.problems).items(), PROBLEMS_MAX)
+        return {subject[:PROBLEM_CHARACTERS_MAX]: text[:PROBLEM_CHARACTERS_MAX] for subject, text in shown}
 
     def _allowed_senders(self) -> list[LaneSender]:
+        senders = self._meeting.senders
         for route, lane in self._journal.outgoing.items():
-            if route not in self._senders:
-                self._senders[route] = LaneSender(self._journal, lane, self._rules, self._new_id)
-        return [sender for route, sender in self._senders.items() if self._may_leave(route)]
+            if route not in senders:
+                senders[route] = LaneSender(self._journal, lane, self._rules, self._new_id)
+        return [sender for route, sender in senders.items() if self._may_leave(route)]
 
-    def _send_parcels(self, senders: list[LaneSender]) -> None:
-        """Send by priority, and metadata first within one. Equal lanes take turns."""
-        totals = self._totals
-        in_flight = sum(sender.in_flight_bytes for sender in senders)
+    def _rank_of(self, sender: LaneSender) -> tuple[int, bool]:
+        """Lanes are sent by priority, and metadata first within one."""
         default = ORDINARY if self._rules.metadata_first else 0
+        return default if sender.rank is None else sender.rank, not sender.lane.route.endswith(METADATA)
 
-        def rank_of(sender: LaneSender) -> tuple[int, bool]:
-            return default if sender.rank is None else sender.rank, not sender.lane.route.endswith(METADATA)
+    def _may_control(self, now: Now, *, needed: bool = True) -> bool:
+        return self._line.room_bytes(now) > 0 and self._meter.allows_control(needed=needed)
 
-        for (rank, payloads), equals in groupby(sorted(senders, key=rank_of), rank_of):
-            share = ORDINARY_SHARE if rank == ORDINARY and payloads else 1
-            turns = deque(equals)
-            while turns and self._affords(share):
-                sender = turns.popleft()
-                if (next_parcel := sender.next(room=in_flight < share * WINDOW_BYTES)) is None:
-                    continue
-                data, repair = next_parcel
-                size_bytes = self._send(data)
-                in_flight += size_bytes
-                totals.repair_bytes += size_bytes if repair else 0
-                totals.frame_bytes += 0 if repair else len(data.parcel.frames)
-                turns.append(sender)
-                self._senders[sender.lane.route] = self._senders.pop(sender.lane.route)
+    def _send_answers(self, now: Now) -> None:
+        meeting = self._meeting
+        while meeting.receipts and self._may_control(now):
+            self._sign(meeting.receipts.pop(next(iter(meeting.receipts))), now)
+        while self._may_control(now) and (holding := meeting.receiver.next_holding(now.mono_ms)):
+            self._line.send(holding, now)
+        problems = self._problems(now)
+        has_new_subjects = meeting.told is None or problems.keys() != meeting.told.keys()
+        pause_ms = 0 if has_new_subjects else WAITING_INTERVALS * self._rules.interval_ms
+        if problems != meeting.told and now.mono_ms >= meeting.told_ms + pause_ms and self._may_control(now):
+            meeting.told = problems
+            meeting.told_ms = now.mono_ms
+            self._line.send(Problems(problems), now)
 
-    def _sign(self, message: Offer | LaneReceipt | None) -> None:
-        if message is not None:
-            self._send(Signed(self._tunnel.sign(encode(message))))
+    def _send_offers(self, senders: list[LaneSender], now: Now) -> None:
+        for sender in senders:
+            if sender.is_offer_due(now.mono_ms) and self._may_control(now, needed=sender.needs_receipt):
+                self._sign(sender.offer(now.mono_ms), now)
 
-    def _send(self, message: Message) -> int:
-        return self._emit(self._tunnel.seal(encode(Packet(message, self._behind))))
+    def _sign(self, statement: Offer | LaneReceipt, now: Now) -> None:
+        self._line.send(Signed(self._tunnel.sign(encode(statement))), now)
 
-    def _emit(self, message: bytes) -> int:
-        self._out.append(message)
-        self._totals.sent_bytes += len(message)
-        self._totals.spent_bytes += len(message) if self._budget else 0
-        return len(message)
+    def _send_lanes(self, senders: list[LaneSender], now: Now) -> None:
+        meeting = self._meeting
+        ranks = {
+            rank: deque[LaneSender | NoteQueue](equals) for rank, equals in groupby(senders, self._rank_of)
+        }
+        lowest = ORDINARY if any(sender.rank is not None for sender in senders) else 0
+        ordinary = ranks.setdefault(max([(lowest, True), *ranks]), deque())
+        if meeting.other_notes:
+            # Before or behind the lanes, as the count of packets has it, so that neither waits for the other to finish.
+            ordinary.insert(self._tunnel.sent % (len(ordinary) + 1), meeting.other_notes)
+        for rank, turns in ranks.items():
+            self._send_pieces(turns, ORDINARY_SHARE if rank == (ORDINARY, True) else 1, now)
+
+    def _send_pieces(self, turns: deque[LaneSender | NoteQueue], share: float, now: Now) -> None:
+        """Send pieces in turns, while the line has room and a part of the budget lasts."""
+        line = self._line
+        senders = self._meeting.senders
+        while turns and (room_bytes := line.room_bytes(now)):
+            left_bytes = self._meter.left_bytes(share) - line.unsent_bytes
+            if left_bytes <= 0:
+                self._limited_ms = now.mono_ms
+                return
+            source = turns.popleft()
+            piece = self._next_piece(source, max(min(room_bytes, left_bytes), PIECE_BYTES_MIN), now)
+            if piece is None:
+                continue
+            line.send(piece, now)
+            turns.append(source)
+            if isinstance(source, LaneSender):
+                senders[source.lane.route] = senders.pop(source.lane.route)
+
+    def _next_piece(
+        self, source: LaneSender | NoteQueue, room_bytes: int, now: Now
+    ) -> ParcelPiece | NotePiece | None:
+        if isinstance(source, LaneSender):
+            return source.next(room_bytes, now.mono_ms)
+        for _ in range(source.drop_late(now.mono_ms)):
+            self._totals.reject("time")
+        return source.next(room_bytes)

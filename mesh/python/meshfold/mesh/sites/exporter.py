@@ -12,7 +12,6 @@ from meshfold.core import Route
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
-from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites.chunk_runs import fill_parcels
@@ -44,7 +43,6 @@ class LaneExporter:
 
     def __init__(
         self,
-        clock: HybridClock,
         directory: Directory,
         log: DurableLog,
         collector: Callable[[Route[Any], bytes, bytes, str], Collector],
@@ -53,7 +51,6 @@ class LaneExporter:
         route: Route[Any],
         settings: LinkSettings,
     ) -> None:
-        self._clock = clock
         self._directory = directory
         self._collector = collector
         self._log = log
@@ -69,7 +66,7 @@ class LaneExporter:
         rules = self._rules
         if not (lane.latest and covered(rules.newest_first, self._route.address)):
             return False
-        lag_ms = self._journal.lag_ms(lane, self._clock.now_ms())
+        lag_ms = self._journal.lag_ms(lane)
         return lag_ms > STALE_INTERVALS * rules.interval_ms
 
     async def fill(self, working: Callable[[], None]) -> None:
@@ -111,7 +108,7 @@ class LaneExporter:
         for group in fill_parcels(frames):
             headers = [Header.parse(frame) for frame in group]
             events = sum(events_of(header, payloads=payloads) for header in headers)
-            self._journal.append(lane, Parcel(events, voucher, pack(group)), self._clock.now_ms())
+            self._journal.append(lane, Parcel(events, voucher, pack(group)))
             self._journal.end_run(lane, lane.open_run.add(headers))
 
     async def acknowledge(self) -> None:

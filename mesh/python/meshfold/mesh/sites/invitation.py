@@ -19,13 +19,13 @@ from meshfold.mesh.member.enrolment.link_grants import link_capabilities
 from meshfold.mesh.member.enrolment.local_enrolment import IDENTITY_MS, grant_locally
 from meshfold.mesh.protocol.site_names import link_node
 from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
+from meshfold.mesh.sites.relay_access import check_relay
 from meshfold.mesh.sites.rules import Rules
-from meshfold.mesh.transport.nats import check_urls
-from meshfold.security import IssuerCertificate
+from meshfold.security import IssuerCertificate, NodeKeys
 from meshfold.security.recipient import Recipient
-from meshfold.security.tunnel import Card
+from meshfold.security.tunnel import Card, LinkKey
 
-__all__ = ("invite", "join")
+__all__ = ("invite", "join", "link_key")
 
 PREFIX: Final = "mflink1-"
 CHECK_BYTES: Final = 4
@@ -117,7 +117,7 @@ def _creating(
     context: Context, folder: LinkFolder, relay: str, rules: Rules, key: bytes
 ) -> Generator[tuple[Card, bytes]]:
     """Lock the folder of a new end, and yield its card and the record of this mesh's voters."""
-    check_urls(relay)
+    check_relay(relay)
     folder.path.mkdir(mode=0o700, parents=True, exist_ok=True)
     with folder.lock():
         if folder.exists() and folder.read().theirs is not None:
@@ -144,4 +144,10 @@ def _enrol(context: Context, folder: LinkFolder, rules: Rules, key: bytes) -> tu
         invitation = Recipient.check(voters).invitation
         for capabilities in link_capabilities(invitation, rules.routes, rules.accept, blind=rules.blind):
             grant_locally(context, node, capabilities, now_ms, IDENTITY_MS)
-    return Card(enrolment.keys.node_pub, trust.cluster, trust.identity_root, trust.grant_root), voters
+    ours = link_key(enrolment.keys)
+    return Card(ours.sign_pub, trust.cluster, trust.identity_root, trust.grant_root, ours.tunnel_pub), voters
+
+
+def link_key(keys: NodeKeys) -> LinkKey:
+    """Return the key with which a node is an end of a link."""
+    return LinkKey(keys.own_key(b"link"))

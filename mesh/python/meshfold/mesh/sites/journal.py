@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-from collections.abc import Generator
+import time
+import zlib
+from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +15,7 @@ import msgspec
 from meshfold.core.formats import Format
 from meshfold.mesh.sites.chunk_runs import RUN_MAX
 from meshfold.mesh.sites.lane import Lane
-from meshfold.mesh.sites.messages import Mark, Parcel, encode
+from meshfold.mesh.sites.messages import Begun, Mark, Parcel, encode
 from meshfold.mesh.sites.rules import Budget
 from meshfold.mesh.store.sqlite import connect, typed_errors
 
@@ -23,12 +25,15 @@ __all__ = ("LANES_MAX", "LinkJournal", "LinkTotals", "open_journal")
 LANES_MAX: Final = 256
 #: Parcels of one lane that one call of `prune` removes.
 PRUNED_MAX: Final = 1024
+#: The journal's clock is saved with each change, and otherwise after this time.
+CLOCK_SAVED_MS: Final = 600 * 1000
 _SETUP: Final = """
 CREATE TABLE IF NOT EXISTS lanes (key INTEGER PRIMARY KEY, state BLOB);
 CREATE TABLE IF NOT EXISTS parcels (lane INT, number INT, at_ms INT, mark BLOB, parcel BLOB, PRIMARY KEY (lane, number));
 CREATE TABLE IF NOT EXISTS overtaking (lane INT, number INT, stored INT, PRIMARY KEY (lane, number));
 CREATE INDEX IF NOT EXISTS unstored ON overtaking (lane, stored);
 CREATE TABLE IF NOT EXISTS runs (lane INT, low INT, high INT, PRIMARY KEY (lane, high));
+CREATE TABLE IF NOT EXISTS pieces (lane INT, start INT, data BLOB, PRIMARY KEY (lane, start));
 CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
 """
 
@@ -53,7 +58,14 @@ class LinkTotals(msgspec.Struct):
     heard_ms: int = 0
     #: whether the other end said last that one of its lanes lags
     sender_behind: bool = False
+    #: whether the other end does not answer
+    away: bool = False
+    #: by subject: those of this end, and those that the other one has told
     problems: dict[str, str] = {}
+    their_problems: dict[str, str] = {}
+    #: the journal's clock and the wall clock, when it was last saved
+    clock_ms: int = 0
+    saved_ms: int = 0
 
     def reject(self, reason: str) -> None:
         """Count a refused message."""
@@ -61,7 +73,10 @@ class LinkTotals(msgspec.Struct):
 
 
 class LinkJournal:
-    """Changes become durable together, at `commit`. After an error it must be opened again."""
+    """Changes become durable together, at `commit`. After an error it must be opened again.
+
+    Ages are measured by a clock of its own, which counts only the time for which an end has run. No step of the wall clock moves it.
+    """
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
@@ -74,6 +89,20 @@ class LinkJournal:
         self.incoming = {lane.route: lane for lane in lanes if not lane.outgoing}
         (self._saved[0],) = db.execute("SELECT state FROM totals").fetchone() or (encode(LinkTotals()),)
         self.totals = msgspec.msgpack.decode(self._saved[0], type=LinkTotals)
+        self._clock: Callable[[], int] | None = None
+        self._committed_changes = db.total_changes
+
+    def run_clock(self, mono_ms: Callable[[], int]) -> None:
+        """Let the journal's clock go on with a monotonic one."""
+        offset_ms = (self.totals.clock_ms if self._clock is None else self._clock()) - mono_ms()
+        self._clock = lambda: mono_ms() + offset_ms
+
+    @property
+    def now_ms(self) -> int:
+        """The journal's clock. Without `run_clock` it is estimated, for a report."""
+        if self._clock is not None:
+            return self._clock()
+        return self.totals.clock_ms + max(0, time.time_ns() // 1_000_000 - self.totals.saved_ms)
 
     @property
     def lanes(self) -> list[Lane]:
@@ -86,8 +115,11 @@ class LinkJournal:
         (self.outgoing if outgoing else self.incoming)[route] = lane
         return lane
 
-    def append(self, lane: Lane, parcel: Parcel, at_ms: int) -> None:
+    def append(self, lane: Lane, parcel: Parcel) -> None:
         """Add a parcel behind the head."""
+        self._append(lane, parcel, self.totals.clock_ms if self._clock is None else self._clock())
+
+    def _append(self, lane: Lane, parcel: Parcel, at_ms: int) -> None:
         head = lane.head.after(parcel)
         row = lane.key, head.parcels, at_ms, encode(head), encode(parcel)
         self._db.execute("INSERT OR REPLACE INTO parcels VALUES (?, ?, ?, ?, ?)", row)
@@ -115,12 +147,17 @@ class LinkJournal:
             return mark != self.entry(lane, mark.parcels)[0]
         return mark.parcels == lane.floor.parcels and mark != lane.floor
 
-    def lag_ms(self, lane: Lane, now_ms: int) -> int:
+    def stored_mark(self, lane: Lane) -> Mark:
+        """Return the mark up to which an incoming lane is in this mesh's store."""
+        return self.entry(lane, lane.done)[0] if lane.done > lane.floor.parcels else lane.floor
+
+    def lag_ms(self, lane: Lane) -> int:
         """Return how long the oldest parcel has waited: for a receipt, or on its way into this mesh's store."""
+        now_ms = self.now_ms
         oldest = (max(lane.theirs.parcels, lane.floor.parcels) if lane.outgoing else lane.done) + 1
         since_ms = self.entry(lane, oldest)[1] if oldest <= lane.head.parcels else now_ms
         if not lane.outgoing and lane.head.parcels < lane.theirs.parcels:
-            since_ms = min(since_ms, lane.statement.at_ms - lane.statement.lag_ms)
+            since_ms = min(since_ms, lane.statement.since_ms)
         return max(0, now_ms - since_ms)
 
     def end_run(self, lane: Lane, length: int) -> None:
@@ -144,11 +181,26 @@ class LinkJournal:
             rows = ((lane.key, number) for number in range(max(first, lane.done + 1), last + 1))
             self._db.executemany("INSERT OR IGNORE INTO overtaking VALUES (?, ?, 0)", rows)
 
-    def hold(self, lane: Lane, number: int, parcel: Parcel, at_ms: int) -> None:
+    def add_piece(self, lane: Lane, number: int, data: bytes) -> None:
+        """Keep the next bytes of the parcel that is arriving."""
+        begun = lane.early.begun
+        self._db.execute("INSERT OR REPLACE INTO pieces VALUES (?, ?, ?)", (lane.key, begun.size_bytes, data))
+        lane.early.begun = Begun(number, begun.size_bytes + len(data), zlib.crc32(data, begun.crc))
+
+    def take_pieces(self, lane: Lane) -> bytes:
+        """Remove and return the bytes that `add_piece` has kept."""
+        if not lane.early.begun.number:
+            return b""
+        rows = self._db.execute(
+            "SELECT data FROM pieces WHERE lane = ? ORDER BY start", (lane.key,)
+        ).fetchall()
+        self._db.execute("DELETE FROM pieces WHERE lane = ?", (lane.key,))
+        lane.early.begun = Begun()
+        return b"".join(data for (data,) in rows)
+
+    def hold(self, lane: Lane, number: int, parcel: Parcel) -> None:
         """Add a parcel that has arrived, as an early one."""
-        self._db.execute(
-            "INSERT INTO parcels VALUES (?, ?, ?, NULL, ?)", (lane.key, number, at_ms, encode(parcel))
-        )
+        self._db.execute("INSERT INTO parcels VALUES (?, ?, 0, NULL, ?)", (lane.key, number, encode(parcel)))
         lane.early.add(number, parcel)
 
     def _release(self, lane: Lane, number: int) -> Parcel:
@@ -157,10 +209,10 @@ class LinkJournal:
         lane.early.remove_first(parcel)
         return parcel
 
-    def close_up(self, lane: Lane, at_ms: int) -> None:
+    def close_up(self, lane: Lane) -> None:
         """Move the head over the early parcels that follow it."""
         while lane.early.first == lane.head.parcels + 1:
-            self.append(lane, self._release(lane, lane.head.parcels + 1), at_ms)
+            self.append(lane, self._release(lane, lane.head.parcels + 1))
 
     def _has_overtaken(self, lane: Lane, number: int) -> bool:
         query = "SELECT 1 FROM overtaking WHERE lane = ? AND number = ? AND stored"
@@ -214,7 +266,7 @@ class LinkJournal:
         last = lane.head.parcels
         lane.head = lane.floor
         for number in range(lane.floor.parcels + 1, last + 1):
-            self.append(lane, self.parcel(lane, number), self.entry(lane, number)[1])
+            self._append(lane, self.parcel(lane, number), self.entry(lane, number)[1])
 
     def prune(self, lane: Lane, before_ms: int, keep_bytes: int) -> None:
         """Remove the oldest parcels beyond the limits. Only its age removes an undelivered one, and only at the sender."""
@@ -232,8 +284,14 @@ class LinkJournal:
         """Write all changes to the disk, those of lanes and totals too."""
         for lane in self.lanes:
             self._save("INSERT OR REPLACE INTO lanes VALUES (?, ?)", lane.key, encode(lane))
-        self._save("INSERT OR REPLACE INTO totals VALUES (?, ?)", 0, encode(self.totals))
+        totals = self.totals
+        has_changed = self._db.total_changes != self._committed_changes or encode(totals) != self._saved[0]
+        if self._clock is not None and (has_changed or self._clock() > totals.clock_ms + CLOCK_SAVED_MS):
+            totals.clock_ms = self._clock()
+            totals.saved_ms = time.time_ns() // 1_000_000
+        self._save("INSERT OR REPLACE INTO totals VALUES (?, ?)", 0, encode(totals))
         self._db.commit()
+        self._committed_changes = self._db.total_changes
 
     def _save(self, query: str, key: int, state: bytes) -> None:
         if self._saved.get(key) != state:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import msgspec
 
 from meshfold.mesh.sites.chunk_runs import OpenRun
-from meshfold.mesh.sites.messages import Mark, Parcel
+from meshfold.mesh.sites.messages import Begun, Held, Mark, Parcel
 from meshfold.mesh.store.position import Seen
 
 __all__ = ("EarlyParcels", "Gap", "Lane", "Statement")
@@ -26,9 +26,10 @@ class Statement(msgspec.Struct, frozen=True):
     #: as that end signed it
     signed: bytes = b""
     head: Mark = Mark()
-    #: when it came, and the lag that an offer named
+    #: when it came, by the wall clock
     at_ms: int = 0
-    lag_ms: int = 0
+    #: since when the oldest parcel of an offer has waited, by the journal's clock
+    since_ms: int = 0
 
 
 class EarlyParcels(msgspec.Struct):
@@ -37,6 +38,8 @@ class EarlyParcels(msgspec.Struct):
     numbers: Seen = msgspec.field(default_factory=Seen)
     events: int = 0
     size_bytes: int = 0
+    #: the parcel that is still arriving; it is not counted above
+    begun: Begun = msgspec.field(default_factory=Begun)
 
     @property
     def first(self) -> int | None:
@@ -84,6 +87,10 @@ class Lane(msgspec.Struct):
     entries: list[tuple[int, bytes]] = []
     #: events that the sender's store had lost, or that could not be verified, before they came into the lane
     skipped: int = 0
+    #: events in the sender's store that wait for room in the lane
+    unread: int = 0
+    #: what the receiving mesh has stored. The receiver keeps only `kept_s` here
+    held: Held = Held()
     #: why the receiver takes nothing
     refused: str = ""
 
@@ -91,3 +98,8 @@ class Lane(msgspec.Struct):
     def theirs(self) -> Mark:
         """The head of the other end, by its last statement."""
         return self.statement.head
+
+    @property
+    def backlog(self) -> int:
+        """The parcels of an outgoing lane that wait for a receipt."""
+        return max(0, self.head.parcels - max(self.theirs.parcels, self.floor.parcels))

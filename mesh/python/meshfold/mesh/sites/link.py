@@ -13,7 +13,6 @@ from msgspec import structs
 
 from meshfold.core import Address, Route, Schema
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import (
     ConfigError,
     FrameRejected,
@@ -29,22 +28,24 @@ from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.site_names import METADATA, address_of, is_mirror, mirror_of
 from meshfold.mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, CheckStream, SoughtEntry
 from meshfold.mesh.protocol.traces import TRACE
-from meshfold.mesh.sites.endpoint import Endpoint, Now
 from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold.mesh.sites.importer import LaneImporter
+from meshfold.mesh.sites.invitation import link_key
 from meshfold.mesh.sites.journal import LANES_MAX, LinkJournal, open_journal
 from meshfold.mesh.sites.listener import serve
-from meshfold.mesh.sites.messages import Ask, SiteAnswer
+from meshfold.mesh.sites.messages import QUERY, Ask, SiteAnswer, decode_query, encode
+from meshfold.mesh.sites.notes import Note
 from meshfold.mesh.sites.parts import Parts
 from meshfold.mesh.sites.queries import LinkNode, SiteQueries
+from meshfold.mesh.sites.relay_access import RelayAccess, check_relay
 from meshfold.mesh.sites.relay_connection import RelayConnection
 from meshfold.mesh.sites.report import describe
 from meshfold.mesh.sites.rules import covered
+from meshfold.mesh.sites.running_end import RunningEnd
 from meshfold.mesh.transport import Login
-from meshfold.mesh.transport.nats import check_urls
 from meshfold.security import Identity
 from meshfold.security.recipient import Recipient
-from meshfold.security.tunnel import Tunnel
+from meshfold.security.tunnel import Tunnel, read_application, write_application
 
 __all__ = ("run_link",)
 
@@ -52,8 +53,6 @@ __all__ = ("run_link",)
 RETRY_S: Final = 2.0
 #: Seconds between two checks whether the invited site has come.
 MEET_S: Final = 0.2
-#: Seconds between two commits, at least.
-STEP_S: Final = 0.01
 
 _log = get_logger("meshfold.mesh")
 
@@ -64,17 +63,20 @@ async def run_link(
     """Carry routes to and from a site until cancelled. See `Node.run_link`."""
     folder = LinkFolder(parts.me.context.state_dir, site)
     settings = folder.read()
-    if settings.ours.node_pub != parts.me.keys.node_pub:
+    if settings.ours.node_pub != link_key(parts.me.keys).sign_pub:
         raise ConfigError(
             f"the link to {site} was made with other keys", fix=f"run it as {folder.node}", item=site
         )
-    check_urls(url := relay or (f"nats://{listen}" if listen else settings.relay))
+    check_relay(url := relay or (f"nats://{listen}" if listen else settings.relay))
+    access = RelayAccess.from_environment()
+    if login is not None:
+        access = RelayAccess(login.over(login.tls or access.login.tls), access.proxy)
     failures = asyncio.Queue[BaseException]()
     with folder.running(), open_journal(folder.journal) as journal:
         async with Scope(
             f"link to {site}", parts.records.problems, on_failure=lambda _, error: failures.put_nowait(error)
         ) as scope:
-            _Link(parts, node, folder, settings, journal, scope).start(url, login, listen)
+            _Link(parts, node, folder, settings, journal, scope).start(url, access, listen)
             raise await failures.get()
 
 
@@ -100,29 +102,14 @@ class _Link:
         self._rules = settings.rules
         self._journal = journal
         self._scope = scope
-        tunnel = Tunnel(
-            me.keys,
-            settings.ours,
-            settings.secret,
-            lambda card: folder.admit(settings, card, me.clock.now_ms()),
-        )
-        self._endpoint = Endpoint(
-            tunnel,
-            journal,
-            settings.rules,
-            may_leave=self._may_leave,
-            refusal=self._refusal,
-            new_id=partial(os.urandom, 8),
-        )
-        self._wake = asyncio.Event()
+        self._end: RunningEnd | None = None
+        joins = settings.invited_until_ms is None
         self._relay = RelayConnection(
             scope,
-            me.clock,
-            journal.totals,
-            tunnel.id,
-            invites=settings.invited_until_ms is not None,
-            wake=self._wake,
+            settings.theirs if joins and settings.theirs else settings.ours,
+            joiner=settings.ours if joins else None,
             note=partial(self._note, "relay"),
+            stranger=self._admit,
         )
         self._exported: set[str] = set()
         self._importers: dict[str, LaneImporter] = {}
@@ -145,16 +132,18 @@ class _Link:
             if book.probe(sender.tag, Action.META_READ, self._address(row.mirror or row.route)).allowed
         ]
         # Problems name routes.
-        return structs.replace(
-            report, routes=routes, problems=report.problems if administers(book, sender) else {}
-        )
+        if not administers(book, sender):
+            report = structs.replace(report, problems={}, their_problems={})
+        return structs.replace(report, routes=routes)
 
-    def _now(self) -> Now:
-        return Now(self._me.clock.now_ms(), self._me.clock.mono_ms())
+    def _wake(self) -> None:
+        if self._end is not None:
+            self._end.wake()
+        elif not self._scope.closing:
+            self._journal.commit()
 
     def _post(self, message: Ask | SiteAnswer) -> bool:
-        self._wake.set()
-        return self._endpoint.post(message, self._now())
+        return self._end is not None and self._end.post(QUERY, encode(message))
 
     def _may_leave(self, lane: str) -> bool:
         route = address_of(lane)
@@ -181,12 +170,14 @@ class _Link:
         problems = self._journal.totals.problems
         key = f"link {subject}"
         if not problem:
-            problems.pop(subject, None)
+            if problems.pop(subject, None):
+                self._wake()
             self._problems.clear(key)
         elif problems.get(subject) != problem:
             problems[subject] = problem
             self._problems.report(key, f"{subject}: {problem}")
             _log.warning("link to %s, %s: %s", self._site, subject, problem)
+            self._wake()
 
     def _keep(
         self, subject: str, work: Callable[[Callable[[], None]], Awaitable[None]], pause_s: float = RETRY_S
@@ -195,7 +186,7 @@ class _Link:
 
         def working() -> None:
             self._note(subject)
-            self._wake.set()
+            self._wake()
 
         async def run() -> None:
             try:
@@ -205,33 +196,57 @@ class _Link:
 
         self._scope.every(subject, pause_s, run)
 
-    def start(self, url: str, login: Login | None, listen: str | None) -> None:
+    def start(self, url: str, access: RelayAccess, listen: str | None) -> None:
         if listen:
             self._keep("server", partial(serve, self._folder.path, listen, self._relay.pattern))
-        self._keep("relay", partial(self._relay.run, url, login, RETRY_S))
+        self._keep("relay", partial(self._relay.run, url, access))
         self._keep("store", self._check_store, self._rules.interval_s)
         if self._rules.routes:
             self._keep("routes", self._find_routes)
-        self._scope.spawn("exchanging messages", self._exchange())
+        self._run_end()
 
-    async def _exchange(self) -> None:
-        while True:
-            await wait_for_event(self._wake, self._rules.interval_s / 2)
-            self._wake.clear()
-            self._step()
-            await asyncio.sleep(STEP_S)
+    def _run_end(self) -> None:
+        settings = self._settings
+        if settings.theirs is None or self._end is not None:
+            return
+        joins = settings.invited_until_ms is None
+        application = write_application(settings.secret, settings.ours, b"") if joins else b""
+        key = link_key(self._me.keys)
+        self._end = RunningEnd(
+            self._scope,
+            self._me.clock,
+            self._relay,
+            Tunnel(key, settings.ours, settings.theirs, joins=joins, application=application),
+            self._journal,
+            self._rules,
+            may_leave=self._may_leave,
+            refusal=self._refusal,
+            on_note=self._take,
+            on_step=self._import,
+        )
 
-    def _step(self) -> None:
-        now = self._now()
-        for message in self._relay.received():
-            self._endpoint.receive(message, now)
-        while self._endpoint.queries:
-            self._scope.isolate(
-                "answering the other site", self._queries.take(self._endpoint.queries.popleft())
-            )
-        for message in self._endpoint.poll(now, online=self._relay.online):
-            self._relay.send(message)
-        self._import()
+    def _admit(self, name: str, hello: bytes) -> None:
+        application = None
+        try:
+            application = read_application(link_key(self._me.keys), hello)
+            if not application.has_token(self._settings.secret):
+                raise FrameRejected("member", "this is not the token of the link")
+            self._folder.admit(self._settings, application.card, self._me.clock.now_ms())
+        except FrameRejected as error:
+            self._journal.totals.reject(error.reason)
+            if application is not None:
+                self._relay.send(name, application.refuse(error.what))
+            self._wake()
+            return
+        self._run_end()
+        assert self._end is not None
+        self._end.take(hello)
+
+    def _take(self, note: Note) -> None:
+        try:
+            self._scope.isolate("answering the other site", self._queries.take(decode_query(note.body)))
+        except FrameRejected as error:
+            self._journal.totals.reject(error.reason)
 
     async def _meet(self) -> None:
         """Return when the voters of the other site are known. No key can be encrypted before that."""

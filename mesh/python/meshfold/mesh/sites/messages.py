@@ -1,9 +1,10 @@
-"""What the two ends of a link say to each other, as MessagePack inside the tunnel."""
+"""What the two ends of a link say to each other, as MessagePack on their line."""
 
 from __future__ import annotations
 
 import hashlib
 import struct
+from collections.abc import Callable
 from typing import Annotated, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -18,23 +19,36 @@ from meshfold.security.frame import Flags, Header
 
 __all__ = (
     "ANSWER_BYTES_MAX",
+    "FRAMES_BYTES_MAX",
+    "IN_FLIGHT_BYTES_MAX",
     "IN_FLIGHT_MAX",
+    "PIECE_BYTES_MIN",
+    "PROBLEMS_MAX",
+    "PROBLEM_CHARACTERS_MAX",
+    "QUERY",
     "RANGES_MAX",
     "VOUCHERS_MAX",
-    "WINDOW_BYTES",
+    "VOUCHER_BYTES_MAX",
     "Ask",
-    "Data",
+    "Begun",
+    "Closing",
+    "Held",
+    "Holding",
     "LaneReceipt",
     "Mark",
     "Message",
+    "NotePiece",
+    "Number",
     "Offer",
-    "Packet",
     "Parcel",
-    "Ping",
+    "ParcelPiece",
+    "Problems",
     "Signed",
     "SiteAnswer",
-    "decode",
-    "decode_packet",
+    "decode_messages",
+    "decode_query",
+    "decode_statement",
+    "decoder_of",
     "encode",
     "ends_batch",
     "events_of",
@@ -42,21 +56,29 @@ __all__ = (
 )
 
 
-#: Bytes of all lanes, and parcels of one, that may be sent before a receipt.
-WINDOW_BYTES: Final = 2 * 1024 * 1024
+#: Bytes and parcels of one lane that may be sent before a receipt.
+IN_FLIGHT_BYTES_MAX: Final = 4 * 1024 * 1024
 IN_FLIGHT_MAX: Final = 256
 #: Ranges of parcels that a receiver holds ahead of missing ones. A reader can fill more gaps than that.
 RANGES_MAX: Final = 200
 #: Vouchers of a lane that a sender refers to by their hash. A receiver remembers twice as many.
 VOUCHERS_MAX: Final = 32
 ANSWER_BYTES_MAX: Final = 256 * 1024
+VOUCHER_BYTES_MAX: Final = 4096 + DESCRIPTION_BYTES_MAX
+FRAMES_BYTES_MAX: Final = 1024 * 1024
+#: Each piece of a parcel but the last has at least so many bytes, however little room there is.
+PIECE_BYTES_MIN: Final = 512
+#: Problems that one end tells the other, and the length of each subject and text.
+PROBLEMS_MAX: Final = 10
+PROBLEM_CHARACTERS_MAX: Final = 300
 #: A parcel counts as at least so large, so that the other site cannot fill the disk with tiny ones.
 PARCEL_BYTES_MIN: Final = 512
 
 T = TypeVar("T")
-_Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 _LaneId = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 _Text = Annotated[str, msgspec.Meta(max_length=512)]
+_Problem = Annotated[str, msgspec.Meta(max_length=PROBLEM_CHARACTERS_MAX)]
 
 
 class Parcel(msgspec.Struct, frozen=True, array_like=True):
@@ -64,9 +86,9 @@ class Parcel(msgspec.Struct, frozen=True, array_like=True):
 
     events: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
     #: see `meshfold.security.voucher`; on the wire, one that was sent before is replaced by `short_voucher`
-    voucher: Annotated[bytes, msgspec.Meta(max_length=4096 + DESCRIPTION_BYTES_MAX)]
+    voucher: Annotated[bytes, msgspec.Meta(max_length=VOUCHER_BYTES_MAX)]
     #: as `entry.pack` joins them
-    frames: Annotated[bytes, msgspec.Meta(min_length=1, max_length=1024 * 1024)]
+    frames: Annotated[bytes, msgspec.Meta(min_length=1, max_length=FRAMES_BYTES_MAX)]
 
     @property
     def size_bytes(self) -> int:
@@ -94,9 +116,9 @@ def events_of(header: Header, *, payloads: bool = True) -> int:
 class Mark(msgspec.Struct, frozen=True, array_like=True):
     """A place in a lane: the sums and the hash chain of all parcels up to there."""
 
-    parcels: _Number = 0
-    events: _Number = 0
-    size_bytes: _Number = 0
+    parcels: Number = 0
+    events: Number = 0
+    size_bytes: Number = 0
     digest: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)] = bytes(32)
 
     def after(self, parcel: Parcel) -> Mark:
@@ -113,30 +135,43 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
     lane: _LaneId
     #: rises with each offer of this route in one run
-    serial: _Number
+    serial: Number
     route: _Text
     #: whether the route has the contract `latest`, whose values do not expire
     latest: bool
     floor: Mark
     head: Mark
     #: how long the oldest parcel without a receipt has waited
-    lag_ms: _Number = 0
+    lag_ms: Number = 0
+    #: events that were published, and are not in the lane: those that never will be, and those that still wait in the store
+    skipped: Number = 0
+    unread: Number = 0
+
+
+class Begun(NamedTuple):
+    """The first bytes of a parcel whose last piece is missing. The number 0 stands for none."""
+
+    number: Number = 0
+    size_bytes: Number = 0
+    crc: Number = 0
 
 
 class LaneReceipt(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The receiver's statement, in answer to an offer: all up to `head` reached its disk, but for `missed` events."""
 
     lane: _LaneId
-    serial: _Number
+    serial: Number
     head: Mark
-    missed: _Number = 0
+    missed: Number = 0
     #: first and last numbers of later parcels that reached its disk, their events, and whether it wants no more of such
-    early: Annotated[tuple[tuple[_Number, _Number], ...], msgspec.Meta(max_length=RANGES_MAX)] = ()
-    early_events: _Number = 0
+    early: Annotated[tuple[tuple[Number, Number], ...], msgspec.Meta(max_length=RANGES_MAX)] = ()
+    early_events: Number = 0
     full: bool = False
     #: its priority for the route, and its budget
-    rank: _Number | None = None
+    rank: Number | None = None
     budget: Budget | None = None
+    #: where a parcel can be resumed
+    begun: Begun = Begun()
     #: why it takes nothing at the moment; the other fields then say nothing
     refused: _Text = ""
 
@@ -147,20 +182,55 @@ class Signed(msgspec.Struct, frozen=True, array_like=True, tag=2):
     statement: Annotated[bytes, msgspec.Meta(max_length=8192)]
 
 
-class Data(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A parcel and its number, from 1."""
+class Closing(NamedTuple):
+    """What the last piece of a parcel says about it."""
+
+    events: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
+    voucher_bytes: Annotated[int, msgspec.Meta(ge=0, le=VOUCHER_BYTES_MAX)]
+    #: if readers may get it before earlier ones: the first and the last number of its run
+    overtakes: tuple[Number, Number] | None
+
+
+class ParcelPiece(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Some bytes of a parcel: of its frames, and then of its voucher. Parcels are numbered from 1."""
 
     lane: _LaneId
-    number: _Number
-    parcel: Parcel
-    #: if readers may get it before earlier ones: the first and the last number of its run
-    overtakes: tuple[_Number, _Number] | None
+    number: Number
+    offset: Number
+    closing: Closing | None
+    data: bytes
 
 
-class Ping(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Asks whether the other end is there, or answers that."""
+class Held(msgspec.Struct, frozen=True, array_like=True):
+    """What readers at the receiving site can get of a lane."""
 
-    answer: bool
+    #: the parcels that were stored there, and their events, as in a `Mark`
+    parcels: Number = 0
+    events: Number = 0
+    #: how long events stay there, if the space allows less than the link's `keep`
+    kept_s: Number | None = None
+
+
+class Holding(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """The receiver's word on what it has stored in its mesh."""
+
+    lane: _LaneId
+    held: Held
+
+
+class Problems(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """All that keeps the sender from sending or storing, by subject."""
+
+    problems: Annotated[dict[_Problem, _Problem], msgspec.Meta(max_length=PROBLEMS_MAX)]
+
+
+class NotePiece(msgspec.Struct, frozen=True, array_like=True, tag=8):
+    """The next bytes of a note. Only the last piece has its kind and its deadline."""
+
+    urgent: bool
+    data: bytes
+    kind: Annotated[str, msgspec.Meta(max_length=64)] | None
+    deadline_ms: Number | None
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -180,37 +250,28 @@ class SiteAnswer(msgspec.Struct, frozen=True, array_like=True, tag=6):
     document: Annotated[bytes, msgspec.Meta(max_length=ANSWER_BYTES_MAX)]
 
 
-Message = Offer | LaneReceipt | Signed | Data | Ping | Ask | SiteAnswer
+Message = Signed | ParcelPiece | Holding | Problems | NotePiece
 
 
-class Packet(NamedTuple):
-    """What the tunnel encrypts."""
+def decoder_of(decoder: msgspec.msgpack.Decoder[T]) -> Callable[[bytes], T]:
+    """Return a function that decodes, and raises `FrameRejected` with reason `decode` for what is malformed."""
 
-    message: Message
-    #: whether a lane of the sender lags. Every packet says so, because the relay can choose which ones arrive
-    behind: bool = False
+    def decode(data: bytes) -> T:
+        try:
+            return decoder.decode(data)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise FrameRejected("decode", str(error)) from None
+
+    return decode
 
 
-_MESSAGES: Final[msgspec.msgpack.Decoder[Message]] = msgspec.msgpack.Decoder(Message)
-_PACKETS: Final = msgspec.msgpack.Decoder(Packet)
+_STATEMENTS: Final[msgspec.msgpack.Decoder[Offer | LaneReceipt]] = msgspec.msgpack.Decoder(
+    Offer | LaneReceipt
+)
+_QUERIES: Final[msgspec.msgpack.Decoder[Ask | SiteAnswer]] = msgspec.msgpack.Decoder(Ask | SiteAnswer)
 encode: Final = msgspec.msgpack.encode
-
-
-def decode(data: bytes) -> Message:
-    """Return a message.
-
-    :raises FrameRejected: with reason `decode` if it is malformed
-    """
-    return _decode(_MESSAGES, data)
-
-
-def decode_packet(data: bytes) -> Packet:
-    """Return a packet. Raises as `decode`."""
-    return _decode(_PACKETS, data)
-
-
-def _decode(decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
-    try:
-        return decoder.decode(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise FrameRejected("decode", str(error)) from None
+decode_messages: Final = decoder_of(msgspec.msgpack.Decoder(list[Message]))
+decode_statement: Final = decoder_of(_STATEMENTS)
+#: for the body of a note of the kind `QUERY`
+decode_query: Final = decoder_of(_QUERIES)
+QUERY: Final = "query"

@@ -80,6 +80,4 @@ class Parts:
             self.voter_client,
             log,
         )
-        return LaneExporter(
-            self.me.clock, self.trust.directory, log, collector, journal, lane, route, settings
-        )
+        return LaneExporter(self.trust.directory, log, collector, journal, lane, route, settings)

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.sites.journal import LANES_MAX, LinkJournal
 from meshfold.mesh.sites.lane import Gap, Lane, Statement
 from meshfold.mesh.sites.messages import (
+    FRAMES_BYTES_MAX,
+    IN_FLIGHT_BYTES_MAX,
+    PIECE_BYTES_MIN,
     RANGES_MAX,
+    VOUCHER_BYTES_MAX,
     VOUCHERS_MAX,
-    WINDOW_BYTES,
-    Data,
+    Closing,
+    Held,
+    Holding,
     LaneReceipt,
     Mark,
     Offer,
     Parcel,
+    ParcelPiece,
     short_voucher,
 )
 from meshfold.mesh.sites.rules import Rules
@@ -24,11 +30,13 @@ from meshfold.mesh.sites.rules import Rules
 __all__ = ("LaneReceiver",)
 
 #: Bytes of early parcels that a full lane still takes, because they may have been on their way.
-SPARE_BYTES: Final = 4 * WINDOW_BYTES
+SPARE_BYTES: Final = 2 * IN_FLIGHT_BYTES_MAX
 #: Signed records of gaps that a lane keeps.
 GAPS_MAX: Final = 64
 #: No honest sender has sums above this, and the journal could not hold much higher ones.
 SUM_MAX: Final = 2**60
+#: Intervals after which the sender hears what is stored, if that has not caught up with an offer before.
+HOLDING_INTERVALS: Final = 30
 _BEHIND: Final = "the receiving mesh has not stored the earlier events yet"
 
 
@@ -42,7 +50,8 @@ class LaneReceiver:
         self._journal = journal
         self._rules = rules
         self._refusal = refusal
-        self._serials: dict[str, int] = {}
+        #: for each route that was offered: what the sender knows to be stored, and since when
+        self._told: dict[str, tuple[Held | None, int]] = {}
         self._vouchers: dict[str, dict[bytes, bytes]] = {}
 
     def _refuses(self, route: str) -> str:
@@ -55,11 +64,11 @@ class LaneReceiver:
                 if len(self._journal.incoming) >= LANES_MAX
                 else ""
             )
-        stored = self._journal.entry(lane, lane.done)[0] if lane.done > lane.floor.parcels else lane.floor
+        stored = self._journal.stored_mark(lane)
         return _BEHIND if lane.head.size_bytes - stored.size_bytes > self._rules.keep_bytes else ""
 
-    def answer(self, offer: Offer, statement: bytes, wall_ms: int) -> LaneReceipt | None:
-        """Return the receipt for an offer, unless a later one has overtaken it. Commit before sending it.
+    def answer(self, offer: Offer, statement: bytes, wall_ms: int) -> LaneReceipt:
+        """Return the receipt for an offer. Commit before sending it.
 
         :raises FrameRejected: with reason `limit` for impossible numbers
         """
@@ -68,28 +77,65 @@ class LaneReceiver:
         floor = offer.floor
         if max(floor.parcels, floor.events, floor.size_bytes) > SUM_MAX:
             raise FrameRejected("limit", "an offer with impossible numbers")
-        if offer.serial <= self._serials.get(route, 0):
-            return None
         refused = self._refuses(route)
         lane = journal.incoming.get(route)
         if lane is None and refused:
             return LaneReceipt(offer.lane, offer.serial, Mark(), refused=refused)
         lane = lane or journal.add_lane(route, offer.lane, outgoing=False, latest=offer.latest)
-        self._serials[route] = offer.serial
+        self._told.setdefault(route, (None, 0))
         jumps = lane.id != offer.lane or lane.head.parcels < floor.parcels
         lane.refused = refused or (_BEHIND if jumps and lane.done < lane.head.parcels else "")
         if jumps and not lane.refused:
             self._jump(lane, offer, statement)
-            journal.close_up(lane, wall_ms)
+            journal.close_up(lane)
+            self._told[route] = None, 0
         if lane.id == offer.lane:
-            lane.statement = Statement(statement, offer.head, wall_ms, offer.lag_ms)
+            lane.statement = Statement(statement, offer.head, wall_ms, journal.now_ms - offer.lag_ms)
+            lane.skipped = offer.skipped
+            lane.unread = offer.unread
         if lane.refused:
             return LaneReceipt(offer.lane, offer.serial, Mark(), refused=lane.refused)
         rules = self._rules
         early = tuple(lane.early.numbers.ranges), lane.early.events, lane.early.size_bytes > rules.keep_bytes
         return LaneReceipt(
-            lane.id, offer.serial, lane.head, lane.missed, *early, rules.rank(route), rules.budget
+            lane.id,
+            offer.serial,
+            lane.head,
+            lane.missed,
+            *early,
+            rules.rank(route),
+            rules.budget,
+            lane.early.begun,
         )
+
+    def _held(self, lane: Lane) -> Held:
+        stored = self._journal.stored_mark(lane)
+        return Held(stored.parcels, stored.events, lane.held.kept_s)
+
+    def _untold(self) -> Iterator[Lane]:
+        for route, (told, _) in self._told.items():
+            lane = self._journal.incoming[route]
+            if told is None or (told.parcels, told.kept_s) != (
+                max(lane.done, lane.floor.parcels),
+                lane.held.kept_s,
+            ):
+                yield lane
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the sender knows all that is stored."""
+        return next(self._untold(), None) is None
+
+    def next_holding(self, mono_ms: int) -> Holding | None:
+        """Return what the sender should hear now about a lane, if there is anything."""
+        for lane in self._untold():
+            told, told_ms = self._told[lane.route]
+            has_caught_up = (told.parcels if told else -1) < lane.theirs.parcels <= lane.done
+            if has_caught_up or mono_ms - told_ms >= HOLDING_INTERVALS * self._rules.interval_ms:
+                held = self._held(lane)
+                self._told[lane.route] = held, mono_ms
+                return Holding(lane.id, held)
+        return None
 
     def _jump(self, lane: Lane, offer: Offer, statement: bytes) -> None:
         """Go on at the sender's floor, and keep its signed word for what lies before."""
@@ -100,19 +146,39 @@ class LaneReceiver:
             lane.missed = min(SUM_MAX, lane.missed + max(0, offer.floor.events - arrived))
             lane.gaps = [*lane.gaps, Gap(head, statement)][-GAPS_MAX:]
 
-    def take(self, data: Data, wall_ms: int) -> None:
-        """Take a parcel. One that does not fit now is ignored: no receipt names it, so it comes again."""
+    def take(self, piece: ParcelPiece) -> None:
+        """Take a piece. A parcel that does not fit now is ignored: no receipt names it, so it comes again.
+
+        :raises FrameRejected: with reason `limit` for a parcel of an impossible size
+        """
         journal = self._journal
-        number = data.number
-        lane = next((known for known in journal.incoming.values() if known.id == data.lane), None)
-        if lane is None or self._refuses(lane.route):
+        lane = next((known for known in journal.incoming.values() if known.id == piece.lane), None)
+        if lane is None or not piece.number or self._refuses(lane.route):
             return
-        parcel = self._complete(lane, data.parcel)
+        if not piece.offset:
+            journal.take_pieces(lane)
+        elif (piece.number, piece.offset) != lane.early.begun[:2]:
+            return
+        if piece.offset + len(piece.data) > FRAMES_BYTES_MAX + VOUCHER_BYTES_MAX:
+            raise FrameRejected("limit", "a parcel that is too large")
+        if piece.closing is not None:
+            self._take_parcel(lane, piece.number, journal.take_pieces(lane) + piece.data, piece.closing)
+        elif len(piece.data) < PIECE_BYTES_MIN:
+            raise FrameRejected("limit", "a piece that is too small")
+        else:
+            journal.add_piece(lane, piece.number, piece.data)
+
+    def _take_parcel(self, lane: Lane, number: int, data: bytes, closing: Closing) -> None:
+        journal = self._journal
+        frames_bytes = len(data) - closing.voucher_bytes
+        if not 0 < frames_bytes <= FRAMES_BYTES_MAX:
+            raise FrameRejected("limit", "a parcel without frames, or with too many")
+        parcel = self._complete(lane, Parcel(closing.events, data[frames_bytes:], data[:frames_bytes]))
         if parcel is not None and self._fits(lane, number):
-            journal.hold(lane, number, parcel, wall_ms)
-            journal.close_up(lane, wall_ms)
-            if data.overtakes is not None:
-                journal.overtake(lane, *data.overtakes)
+            journal.hold(lane, number, parcel)
+            journal.close_up(lane)
+            if closing.overtakes is not None:
+                journal.overtake(lane, *closing.overtakes)
 
     def _fits(self, lane: Lane, number: int) -> bool:
         early = lane.early.numbers

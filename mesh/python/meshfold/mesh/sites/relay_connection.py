@@ -1,129 +1,218 @@
-"""`RelayConnection`: the connection of one end of a link to its relay, and the messages that have arrived on it.
+"""`RelayConnection`: one connection to a relay, for all links of an inviting end, or for the link of a joining one.
 
-Nothing here is reliable. The endpoint repairs what is lost or dropped.
+Nothing here is reliable. The line repairs what is lost. The subjects are `mflink.INVITER.a.JOINER` to the inviting end, and the same
+with `b` to the joining one. Both names are hashes of their keys.
 """
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
-from collections import deque
-from collections.abc import Callable, Iterator
-from typing import Final
+import hashlib
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import (
-    GrantDenied,
-    TooLarge,
-    TransportClosed,
-)
-from meshfold.core.ports import Message, TransportEvent
-from meshfold.mesh.base.clocks import HybridClock
-from meshfold.mesh.sites.journal import LinkTotals
-from meshfold.mesh.sites.messages import WINDOW_BYTES
-from meshfold.mesh.store.entry import ENTRY_BYTES_MAX
-from meshfold.mesh.transport import Login, NatsTransport
+from meshfold.core.concurrency.tasks import wait_for_event
+from meshfold.core.errors import ConfigError, TransportClosed, TransportTimeout
+from meshfold.core.ports import Message
+from meshfold.mesh.sites.relay_access import RelayAccess, check_relay
+from meshfold.mesh.transport.client import UNSENT_BYTES
+from meshfold.mesh.transport.connection import NatsConnection
+from meshfold.mesh.transport.dialing import Dialing
+from meshfold.security.tunnel import Card
 
-__all__ = ("SUBJECTS_DENIED", "RelayConnection")
+__all__ = ("SUBJECTS_DENIED", "RelayConnection", "caller")
 
-#: Bytes that wait for the endpoint, each message counted with 1 KiB more. What is dropped beyond that is repaired.
-INBOX_BYTES_MAX: Final = 4 * WINDOW_BYTES
-#: The largest message has a full entry and a voucher.
-MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + 8192
+#: The largest message of a tunnel.
+MESSAGE_BYTES_MAX: Final = 64 * 1024
+#: Seconds for each step of connecting, and between the pings of an idle connection.
+CONNECT_S: Final = 20
+PING_S: Final = 120
+#: If nothing arrives for so many seconds after a message has left, the relay is asked. It then has so many for any sign of life.
+QUIET_S: Final = 10.0
+ANSWER_S: Final = 30.0
+#: The pause before the next attempt is an eighth of the outage, within these seconds.
+RETRY_S_MIN: Final = 0.25
+RETRY_S_MAX: Final = 60.0
 SUBJECTS_DENIED: Final = "its login must be allowed to publish and subscribe to mflink.>"
+_LOST: Final = "the connection is lost"
+LOGIN_FIX: Final = (
+    "name a valid one in MESHFOLD_RELAY_CREDS, or in MESHFOLD_RELAY_USER and MESHFOLD_RELAY_PASSWORD"
+)
+
+
+def _name(card: Card, size_bytes: int) -> str:
+    digest = hashlib.sha256(b"MT1 subject" + card.tunnel_pub).digest()
+    return base64.urlsafe_b64encode(digest[:size_bytes]).decode()
+
+
+def caller(joiner: Card) -> str:
+    """Return the 8 characters by which the relay connection knows a joining end."""
+    return _name(joiner, 6)
+
+
+class _End(NamedTuple):
+    take: Callable[[bytes], None]
+    wake: Callable[[], None]
 
 
 class RelayConnection:
-    """Carries the messages of one tunnel.
+    """Carries the messages of the ends that are attached to it.
 
-    :param invites: whether this end made the invitation
-    :param wake: set when a message arrives
+    :param joiner: the card of this end if it has joined; None at the inviting end
     :param note: gets the problem of the connection; an empty one clears it
+    :param stranger: gets the `caller` and the message of a joining end for which none is attached
     """
 
     def __init__(
         self,
         scope: Scope,
-        clock: HybridClock,
-        totals: LinkTotals,
-        tunnel_id: bytes,
+        inviter: Card,
         *,
-        invites: bool,
-        wake: asyncio.Event,
+        joiner: Card | None,
         note: Callable[[str], None],
+        stranger: Callable[[str, bytes], object] | None = None,
     ) -> None:
         self._scope = scope
-        self._clock = clock
-        self._totals = totals
-        self._wake = wake
         self._note = note
-        prefix = f"mflink.{tunnel_id.hex()}"
-        #: matches the subjects of both ends
+        self._stranger = stranger
+        prefix = f"mflink.{_name(inviter, 9)}"
+        #: matches all subjects of the inviting end's links
         self.pattern = f"{prefix}.>"
-        self._ours = f"{prefix}.a" if invites else f"{prefix}.b"
-        self._theirs = f"{prefix}.b" if invites else f"{prefix}.a"
-        self._transport: NatsTransport | None = None
-        #: when the relay last refused a subject
-        self._denied_ms = 0
-        self._inbox: deque[bytes] = deque()
-        self._inbox_bytes = 0
+        self._ours = f"{prefix}.a.*" if joiner is None else f"{prefix}.b.{caller(joiner)}"
+        self._theirs = f"{prefix}.b." if joiner is None else f"{prefix}.a."
+        self._ends: dict[str, _End] = {}
+        self._connection: NatsConnection | None = None
+        self._lost = asyncio.Event()
+        #: why the connection has ended
+        self._problem = _LOST
+        #: set when a message has left, and cleared when one arrives
+        self._unanswered = False
+        self._arrivals = 0
+
+    def attach(
+        self, scope: Scope, joiner: Card, take: Callable[[bytes], None], wake: Callable[[], None]
+    ) -> str:
+        """Pass the messages of one link to `take` until a scope closes, and return the name for `send`.
+
+        :param wake: is called when `online` has changed
+        :raises ConfigError: if an end is attached for this name already
+        """
+        name = caller(joiner)
+        if name in self._ends:
+            raise ConfigError("two links have the same key at their joining end", fix="join anew", item=name)
+        self._ends[name] = _End(take, wake)
+        scope.defer(lambda: self._ends.pop(name, None))
+        return name
 
     @property
     def online(self) -> bool:
         """Whether it takes messages now."""
-        transport = self._transport
-        return transport is not None and transport.connected and not transport.congested
+        return self._connection is not None and self._connection.connected
 
-    def send(self, message: bytes) -> None:
-        """Send a message to the other end. Call it only while `online`."""
-        assert self._transport is not None
-        with contextlib.suppress(TooLarge):  # `_relay_problem` reports it.
-            self._transport.send(self._theirs, message)
+    def send(self, name: str, message: bytes) -> None:
+        """Send a message to the other end of a link. It is dropped unless `online`, and while the socket is congested."""
+        connection = self._connection
+        if connection is not None and connection.client.unsent_bytes() < UNSENT_BYTES:
+            connection.client.send(self._theirs + name, message, "", None)
+            self._unanswered = True
 
-    def received(self) -> Iterator[bytes]:
-        """Remove and yield the messages that have arrived."""
-        while self._inbox:
-            yield self._inbox.popleft()
-        self._inbox_bytes = 0
+    async def run(self, url: str, access: RelayAccess | None, working: Callable[[], None]) -> None:
+        """Stay connected until cancelled, and call `working` after each connect.
 
-    async def run(self, url: str, login: Login | None, check_s: float, working: Callable[[], None]) -> None:
-        """Connect, call `working`, and then look for problems every `check_s`. Return if the relay refuses this end."""
-        transport = NatsTransport(url, name="link", login=login, inbox_prefix=f"{self._ours}.inbox")
-        transport.on_event(self._on_relay_event)
+        :raises ConfigError: if the URL is invalid
+        """
+        urls = check_relay(url)
+        access = access or RelayAccess()
+        loop = asyncio.get_running_loop()
+        worked_s = loop.time()
+        while True:
+            began_s = loop.time()
+            was_connected = await self._connect_once(urls, access, working)
+            if was_connected and loop.time() - began_s > QUIET_S:
+                worked_s = loop.time()
+            await asyncio.sleep(min(max((loop.time() - worked_s) / 8, RETRY_S_MIN), RETRY_S_MAX))
+
+    async def _connect_once(
+        self, urls: tuple[str, ...], access: RelayAccess, working: Callable[[], None]
+    ) -> bool:
+        """Use one connection until it fails, and note why. Return whether it has worked."""
+        connection = NatsConnection(
+            urls,
+            access.login_for(urls),
+            name="link",
+            inbox_prefix="mflink.inbox",
+            emit=self._on_event,
+            lost=lambda _: self._lost.set(),
+            ending=lambda _: self._lost.set(),
+            failed=self._scope.fail,
+            dialing=Dialing(CONNECT_S, PING_S, reconnects=False, proxy=access.proxy),
+        )
+        self._lost.clear()
+        self._problem = _LOST
         try:
-            await transport.connect(self._scope)
-            await transport.subscribe(self._ours, self._on_message)
-            self._transport = transport
-            working()
-            while True:
-                await asyncio.sleep(check_s)
-                self._note(self._relay_problem(transport))
-        except GrantDenied:
-            self._note(SUBJECTS_DENIED)
+            await connection.connect()
+            # An inviting end may have nothing to send for days. This shows at once whether it would be allowed to.
+            connection.client.send(f"{self._theirs}probe", b"", "", None)
+            if connection.client.max_payload < MESSAGE_BYTES_MAX:
+                self._note("it refuses large messages; set its max_payload to 64KB or more")
+            elif (
+                await connection.subscribe(self._ours, self._on_message, CONNECT_S) is None
+                or self._lost.is_set()
+            ):
+                self._note(self._problem)
+            else:
+                self._use(connection)
+                working()
+                await self._watch(connection)
+                self._note(self._problem)
+                return True
         except TransportClosed as error:
-            fix = "name a valid one with --relay-creds" if error.fields.get("login") else "does it run?"
-            self._note(f"{error.what}; {fix}")
+            self._note(f"{error.what}; {LOGIN_FIX if error.fields.get('login') else 'does it run?'}")
+        except (ConfigError, TransportTimeout) as error:
+            is_tls = error.fields.get("item") == "tls"
+            self._note(f"{error.what}; a private CA goes into MESHFOLD_RELAY_CA" if is_tls else str(error))
         finally:
-            self._transport = None
-            await transport.close()
+            self._use(None)
+            await connection.abandon()
+        return False
 
-    def _on_relay_event(self, event: TransportEvent) -> None:
-        if event.kind in ("permission", "connected"):
-            self._denied_ms = self._clock.now_ms() if event.kind == "permission" else 0
+    def _use(self, connection: NatsConnection | None) -> None:
+        if connection is not self._connection:
+            self._connection = connection
+            for end in self._ends.values():
+                end.wake()
 
-    def _relay_problem(self, transport: NatsTransport) -> str:
-        if not transport.connected:
-            return "the connection is lost"
-        if self._denied_ms > self._totals.heard_ms:
-            return SUBJECTS_DENIED
-        if transport.max_payload_bytes < MESSAGE_BYTES_MAX:
-            return "it refuses large messages; set its max_payload to 1MB"
-        return ""
+    async def _watch(self, connection: NatsConnection) -> None:
+        """Return when the connection is lost. Any message proves it alive, however long a ping waits behind other bytes."""
+        while connection.connected and not self._lost.is_set():
+            arrivals = self._arrivals
+            waits = self._unanswered
+            await wait_for_event(self._lost, QUIET_S)
+            if waits and arrivals == self._arrivals and not self._lost.is_set():
+                self._unanswered = False
+                with contextlib.suppress(TransportClosed, TransportTimeout):
+                    await connection.barrier(ANSWER_S)
+                    continue
+                if arrivals == self._arrivals:
+                    return
+
+    def _on_event(self, kind: str, _: str) -> None:
+        if kind == "permission":
+            # With other rights at the relay, the next connection will work.
+            self._problem = SUBJECTS_DENIED
+            self._lost.set()
 
     def _on_message(self, message: Message) -> None:
-        self._inbox_bytes += len(message.data) + 1024
-        if self._inbox_bytes <= INBOX_BYTES_MAX:
-            self._inbox.append(message.data)
-        else:
-            self._totals.reject("limit")
-        self._wake.set()
+        self._arrivals += 1
+        self._unanswered = False
+        if self._connection is not None:
+            self._connection.client.note_alive()
+        name = message.subject.rpartition(".")[2]
+        if end := self._ends.get(name):
+            end.take(message.data)
+        elif self._stranger is not None and message.data:
+            self._scope.call_soon(partial(self._stranger, name, message.data))

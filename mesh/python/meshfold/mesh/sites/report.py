@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from typing import Final, Literal
 
 import msgspec
@@ -14,11 +13,12 @@ from meshfold.mesh.protocol.call import Record
 from meshfold.mesh.protocol.figures import clamp
 from meshfold.mesh.protocol.link_report import LaneRow, LinkReport, LinkState, SiteBudget
 from meshfold.mesh.protocol.site_names import METADATA, address_of, mirror_of
-from meshfold.mesh.sites.endpoint import SILENT_INTERVALS
+from meshfold.mesh.sites.endpoint import BUDGET
 from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold.mesh.sites.journal import LinkJournal, open_journal
 from meshfold.mesh.sites.lane import Lane
-from meshfold.mesh.sites.messages import LaneReceipt, Mark, Offer, Parcel, decode, events_of
+from meshfold.mesh.sites.liveness import SILENT_INTERVALS
+from meshfold.mesh.sites.messages import LaneReceipt, Mark, Offer, Parcel, decode_statement, events_of
 from meshfold.mesh.store.entry import unpack
 from meshfold.security import Header
 from meshfold.security.tunnel import check_statement, link_id
@@ -96,17 +96,15 @@ def status(folder: LinkFolder) -> LinkReport:
 def describe(site: str, settings: LinkSettings, journal: LinkJournal) -> LinkReport:
     """Return the same as `status`, from an open journal."""
     totals = journal.totals
-    now_ms = time.time_ns() // 1_000_000
-    routes = [_progress(site, journal, lane, now_ms) for lane in journal.lanes]
+    routes = [_progress(site, journal, lane) for lane in journal.lanes]
     budget = settings.rules.budget or totals.their_budget
     limit_s = SILENT_INTERVALS * settings.rules.interval_s
-    silent_s = (now_ms - totals.heard_ms) / 1000
     state: LinkState
     if not totals.heard_ms:
         state = "waiting"
-    elif silent_s > limit_s:
+    elif totals.away:
         state = "away"
-    elif totals.problems or any(row.refused for row in routes):
+    elif totals.problems or totals.their_problems.keys() - {BUDGET} or any(row.refused for row in routes):
         state = "blocked"
     else:
         lags = totals.sender_behind or any(row.lag_s > limit_s for row in routes)
@@ -135,6 +133,7 @@ def describe(site: str, settings: LinkSettings, journal: LinkJournal) -> LinkRep
         heard_ms=totals.heard_ms,
         sender_behind=totals.sender_behind,
         problems=dict(totals.problems),
+        their_problems=dict(totals.their_problems),
         routes=routes,
     )
 
@@ -144,7 +143,7 @@ def _missed(lane: Lane) -> int:
     return lane.missed + given_up
 
 
-def _progress(site: str, journal: LinkJournal, lane: Lane, now_ms: int) -> LaneRow:
+def _progress(site: str, journal: LinkJournal, lane: Lane) -> LaneRow:
     if lane.outgoing:
         goal = lane.head
         reached = max(lane.theirs, lane.floor, key=lambda mark: mark.parcels)
@@ -160,7 +159,7 @@ def _progress(site: str, journal: LinkJournal, lane: Lane, now_ms: int) -> LaneR
         delivered=clamp(max(0, reached.events + lane.early.events - _missed(lane))),
         backlog=clamp(max(0, goal.events - reached.events - lane.early.events)),
         backlog_bytes=clamp(max(0, goal.size_bytes - reached.size_bytes)),
-        lag_s=clamp(max(0, journal.lag_ms(lane, now_ms))) / 1000,
+        lag_s=clamp(max(0, journal.lag_ms(lane))) / 1000,
         missed=clamp(_missed(lane)),
         skipped=clamp(lane.skipped),
         refused=lane.refused,
@@ -178,8 +177,8 @@ def verify(folder: LinkFolder) -> LinkVerdict:
 def _signed(settings: LinkSettings, statement: bytes) -> Offer | LaneReceipt | None:
     with contextlib.suppress(FrameRejected):
         if settings.theirs is not None and statement:
-            offer = decode(check_statement(link_id(settings.secret), settings.theirs, statement))
-            return offer if isinstance(offer, Offer | LaneReceipt) else None
+            link = link_id(settings.ours, settings.theirs)
+            return decode_statement(check_statement(link, settings.theirs, statement))
     return None
 
 

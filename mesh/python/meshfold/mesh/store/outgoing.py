@@ -85,7 +85,9 @@ class DurableShare(Bridge):
         self._snapshots: Snapshots | None = None
         self._waiters = Waiters(self._scope, self._has_reached, self._late)
         self.outbox.on_change = self._waiters.answer
-        self._queue = SealingQueue(me.graph, log, self.writer, self._envelope, flow, self._on_ready)
+        self._queue = SealingQueue(
+            me.graph, self._scope, log, self.writer, self._envelope, flow, self._on_ready
+        )
         self._scope.defer(live.close)
         self._scope.defer(self.writer.save)
         self._scope.defer(self._close_queue)
@@ -171,7 +173,7 @@ class DurableShare(Bridge):
     def stage(self, events: int, writing: int = 0) -> bool:
         """Seal so many waiting events into `staged`. Return False if that is not possible now."""
         left = events
-        if not left:
+        if not left or self._queue.holds_back():
             return True
         # A cut needs all output up to it, and its rows leave the outbox only after it. So it may exceed the outbox's size.
         completes_cut = (
@@ -202,6 +204,7 @@ class DurableShare(Bridge):
     async def wait_until_written(self) -> None:
         """Return when all events that were published before the call are on the disk, or the bridge is closed."""
         seq = self._queue.last_seq()
+        self._queue.hurry()
         await poll_until(lambda: self._state == "closed" or self._queue.sealed_seq >= seq or not self.pending)
         await self.writer.wait_until_written()
 
@@ -234,6 +237,7 @@ class DurableShare(Bridge):
 
     def _when(self, level: Level, seq: int, timeout_s: float | None) -> asyncio.Future[None]:
         outbox = self.outbox
+        self._queue.hurry()
         if not self.in_cut and self._queue.tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
             # Nothing is under way, so the disk and the broker both get the event in the next step of the loop.
             self.stage(1)

@@ -13,8 +13,8 @@ import os
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, NamedTuple
-from urllib.parse import ParseResult
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import ParseResult, urlparse
 
 import msgspec
 from nats import errors
@@ -25,8 +25,12 @@ from meshfold.core.concurrency.scope import OnFailure
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.base.forks import register_after_fork
+from meshfold.mesh.transport.dialing import WEBSOCKET_SCHEMES, ask_proxy
 from meshfold.mesh.transport.reader import MessageReader
 from meshfold.mesh.transport.tls_files import TlsFiles
+
+if TYPE_CHECKING:
+    from meshfold.mesh.transport.websocket import WebSocket
 
 __all__ = ("HardenedClient", "NoTlsOffered")
 
@@ -69,9 +73,21 @@ def _is_address(host: str) -> bool:
 
 
 class _Socket(TcpTransport):
-    """Tries all addresses of a host name. nats-py waits for the first one until the timeout."""
+    """Tries all addresses of a host name. nats-py waits for the first one until the timeout, and knows no proxy."""
+
+    proxy: str | None = None
 
     async def connect(self, uri: ParseResult, buffer_size: int, connect_timeout: int) -> None:
+        if self.proxy is None:
+            await self._open(uri, buffer_size, connect_timeout)
+            return
+        proxy = urlparse(self.proxy)
+        reader, writer = await self._open(proxy, buffer_size, connect_timeout)
+        await asyncio.wait_for(ask_proxy(reader, writer, proxy, uri), connect_timeout)
+
+    async def _open(
+        self, uri: ParseResult, buffer_size: int, connect_timeout: int
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         # With a delay, asyncio tries several addresses at once. If that is cancelled just after one has connected, its socket
         # stays open until the garbage collector finds it. Only a host name needs the delay.
         delay_s = None if _is_address(uri.hostname or "") else NEXT_ADDRESS_S
@@ -88,6 +104,7 @@ class _Socket(TcpTransport):
         self._socket = writer.get_extra_info("socket")
         if self._socket is not None:
             register_after_fork(self)
+        return reader, writer
 
     def after_fork_in_child(self) -> None:
         """Close the child's copy of the socket, so that the server notices when the parent ends."""
@@ -107,6 +124,10 @@ class HardenedClient(Client):
 
     #: None for a connection without TLS
     tls_files: TlsFiles | None = None
+    #: the URL of an HTTP proxy
+    proxy: str | None = None
+    #: the transport, if it is a WebSocket. Then nats-py writes what is pending
+    _websocket: WebSocket | None = None
 
     def __init__(self, malformed: Callable[[str], None], failed: OnFailure) -> None:
         super().__init__()
@@ -140,6 +161,9 @@ class HardenedClient(Client):
         except (ValueError, TypeError, msgspec.ValidationError) as error:
             # nats-py would never reconnect after these.
             raise errors.Error(f"an invalid INFO message: {error}") from None
+        if self._websocket is not None:
+            self._websocket.read_messages(self._deliver, self._malformed)
+            return
         streams: Any = self._transport
         wire = streams._io_writer.transport
         if wire.is_closing():
@@ -205,6 +229,8 @@ class HardenedClient(Client):
         self._collecting = False
 
     def _write_pending(self) -> None:
+        if self._websocket is not None and self._flush_queue is not None and self._flush_queue.empty():
+            self._flush_queue.put_nowait(self._loop.create_future())
         # A signal handler that publishes can add a command meanwhile.
         while self._pending and self._wire is not None:
             pending = self._pending
@@ -226,6 +252,10 @@ class HardenedClient(Client):
         if self._wire is not None and self._transport is not None:
             with contextlib.suppress(OSError):
                 await self._transport.drain()  # type: ignore[no-untyped-call]  # nats-py has no types there
+
+    def note_alive(self) -> None:
+        """Note that a message has arrived, so that pings which wait behind other bytes do not end the connection."""
+        self._pings_outstanding = 0
 
     async def _process_pong(self) -> None:
         # A PONG for a flush that was cancelled or timed out ended the read loop.
@@ -251,8 +281,25 @@ class HardenedClient(Client):
         s.last_attempt = time.monotonic()
         self._abort()
         self._transport_encrypted = False
-        self._transport = _Socket()  # type: ignore[no-untyped-call]  # nats-py has no types there
-        await self._transport.connect(s.uri, READ_BYTES, self.options["connect_timeout"])
+        timeout_s = self.options["connect_timeout"]
+        if s.uri.scheme in WEBSOCKET_SCHEMES:
+            await self._connect_websocket(s.uri, timeout_s)
+            return
+        socket = self._transport = _Socket()  # type: ignore[no-untyped-call]  # nats-py has no types there
+        socket.proxy = self.proxy
+        await socket.connect(s.uri, READ_BYTES, timeout_s)
+
+    async def _connect_websocket(self, uri: ParseResult, timeout_s: int) -> None:
+        from meshfold.mesh.transport.websocket import WebSocket
+
+        if self._websocket is not None:
+            await self._websocket.wait_closed()
+        websocket = self._transport = self._websocket = WebSocket(self.proxy)
+        if self.tls_files is None:
+            await websocket.connect(uri, READ_BYTES, timeout_s)
+        else:
+            await websocket.connect_tls(uri._replace(scheme="wss"), self.ssl_context, READ_BYTES, timeout_s)
+            self._transport_encrypted = True
 
     async def _attempt_reconnect(self) -> None:
         # nats-py closes the old socket and waits until the system has sent its bytes or given up, which takes 16 minutes if the
@@ -280,7 +327,11 @@ class HardenedClient(Client):
 
     def _connect_command(self) -> bytes:
         # nats-py falls back to plaintext, with credentials, if the server does not offer TLS.
-        if self.tls_files is not None and not self._server_info.get("tls_required"):
+        if (
+            self.tls_files is not None
+            and self._websocket is None
+            and not self._server_info.get("tls_required")
+        ):
             raise NoTlsOffered("the server offers no TLS")
         return super()._connect_command()
 
@@ -302,6 +353,8 @@ class HardenedClient(Client):
         for waiting in self._pongs:
             if not waiting.done():
                 waiting.set_result(False)
+        if self._websocket is not None:
+            await self._websocket.wait_closed()
         await self.close()
         # asyncio closes the socket in the next iteration of the loop.
         await asyncio.sleep(0)

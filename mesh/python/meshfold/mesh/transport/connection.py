@@ -18,6 +18,7 @@ from meshfold.core.errors import ConfigError, MeshfoldError, TransportClosed, Tr
 from meshfold.core.logs import get_logger
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.transport.client import HardenedClient, NoTlsOffered
+from meshfold.mesh.transport.dialing import Dialing
 from meshfold.mesh.transport.login import Login, jwt_expiry_s
 from meshfold.mesh.transport.server_order import is_local, local_first
 
@@ -25,6 +26,7 @@ __all__ = ("Interest", "NatsConnection")
 
 CONNECT_S = 5.0
 RECONNECT_WAIT_S = 0.1
+STEP_S = 2
 PING_S = 5
 PINGS_OUT_MAX = 2
 DRAIN_S = 5.0
@@ -66,6 +68,7 @@ class NatsConnection:
     :param lost: called when the connection was closed for good
     :param ending: called when the server announces that it will shut down (lame duck mode), or refuses the login at a reconnect
     :param failed: called when a task of the client has ended with an error
+    :param dialing: None suits a server in the same network
     """
 
     def __init__(
@@ -79,7 +82,9 @@ class NatsConnection:
         lost: Callable[[NatsConnection], None],
         ending: Callable[[NatsConnection], None],
         failed: OnFailure,
+        dialing: Dialing | None = None,
     ) -> None:
+        self._dialing = dialing or Dialing(STEP_S, PING_S)
         self._urls = urls
         self._login = login
         self._name = name
@@ -93,6 +98,7 @@ class NatsConnection:
         self._up = False
         self.client = HardenedClient(lambda detail: emit("malformed", detail), failed)
         self.client.tls_files = login.tls
+        self.client.proxy = self._dialing.proxy
         self.expires_s: int | None = None
         #: whether the login can only ask for a new one
         self.narrow = False
@@ -124,11 +130,11 @@ class NatsConnection:
         if self._login.nkey is not None:
             self.client.use_nkey(self._login.nkey)
         try:
-            await asyncio.wait_for(self._dial(), CONNECT_S * len(self._urls))
+            await asyncio.wait_for(self._dial(), max(CONNECT_S, 2 * self._dialing.step_s) * len(self._urls))
         except BaseException as error:
             # nats-py leaves the socket open if the connect fails or is cancelled.
             await self.abandon()
-            if isinstance(error, (TimeoutError, OSError, errors.Error)):
+            if isinstance(error, (TimeoutError, OSError, ImportError, errors.Error)):
                 raise self._refused(error) from None
             raise
         # From now on the client reconnects by itself, until its login is refused.
@@ -153,10 +159,11 @@ class NatsConnection:
             reconnected_cb=self._on_reconnected,
             closed_cb=self._on_closed,
             lame_duck_mode_cb=self._on_lame_duck,
-            allow_reconnect=True,
+            allow_reconnect=self._dialing.reconnects,
+            connect_timeout=self._dialing.step_s,
             max_reconnect_attempts=1,
             reconnect_time_wait=RECONNECT_WAIT_S,  # type: ignore[arg-type]  # seconds, fractions allowed
-            ping_interval=PING_S,
+            ping_interval=self._dialing.ping_s,
             max_outstanding_pings=PINGS_OUT_MAX,
             pending_size=0,
             **self._login.options(),
@@ -176,11 +183,14 @@ class NatsConnection:
                     fix="check the server's certificate and --ca; there is no fallback to plaintext",
                     item="tls",
                 )
+            if isinstance(cause, ImportError):
+                fix = "pip install 'meshfold[websocket]'"
+                return ConfigError(f"a WebSocket to {where} needs aiohttp", fix=fix, item=where)
             if "INFO message" in text or "json parse" in text:
                 return ConfigError(
                     f"what answers at {where} is not a NATS server", fix="check host and port", item=where
                 )
-            if "authorization" in text.lower():
+            if "authorization" in text.lower() and "proxy" not in text:
                 return TransportClosed(
                     f"the server at {where} refuses the login of {self._name}",
                     fix="renew its credentials, or ask who runs the mesh",
@@ -233,7 +243,9 @@ class NatsConnection:
         for asked in self._asked.get(match[1], ()) if match is not None else ():
             asked.refused = True
 
-    async def subscribe(self, subject: str, deliver: MessageHandler) -> Interest | None:
+    async def subscribe(
+        self, subject: str, deliver: MessageHandler, timeout_s: float = CONNECT_S
+    ) -> Interest | None:
         """Subscribe. Return None if the server's permissions do not allow it. Concurrent calls share a round trip.
 
         :raises TransportClosed: if the connection is closed
@@ -245,7 +257,7 @@ class NatsConnection:
         interest = Interest(self.client, self.client.listen(subject, deliver))
         try:
             # The error for a refused SUB arrives before the PONG of the barrier.
-            await self.barrier()
+            await self.barrier(timeout_s)
         except BaseException:
             interest.end()
             raise

@@ -53,7 +53,7 @@ SCHEMES = ("nats", "tls")
 _log = get_logger("meshfold.mesh.transport")
 
 
-def check_url(url: str) -> str:
+def check_url(url: str, schemes: tuple[str, ...] = SCHEMES) -> str:
     """Return the URL if it is valid.
 
     :raises ConfigError: if it is not a NATS URL, or has credentials
@@ -71,7 +71,7 @@ def check_url(url: str) -> str:
             fix="use --creds FILE, a password_file, or NATS_USER and NATS_PASSWORD",
             item="url",
         )
-    if parts.scheme not in SCHEMES or not parts.hostname or (port is not None and port == 0):
+    if parts.scheme not in schemes or not parts.hostname or (port is not None and port == 0):
         raise ConfigError(f"{url!r} is not a NATS URL", fix="write nats://host:port", item="url")
     return url
 

@@ -316,6 +316,7 @@ def _status_lines(document: dict[str, list[LinkReport]]) -> list[str]:
             lines.append(f"  {link.site} reports a backlog that does not arrive in time")
         lines += [f"  refused messages ({reason}): {count:,}" for reason, count in link.rejected.items()]
         lines += [f"  {subject}: {problem}" for subject, problem in link.problems.items()]
+        lines += [f"  {link.site} says, {subject}: {text}" for subject, text in link.their_problems.items()]
     return lines or ["no links; `meshfold link invite` creates one"]
 
 

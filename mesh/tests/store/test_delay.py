@@ -1,0 +1,62 @@
+"""Routes with a `delay`: their events share frames."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from typing import Any
+
+import pytest
+from meshfold.core import Route, route
+from meshfold.core.errors import WiringError
+from meshfold.mesh.store.sealing_queue import FRAME_EVENTS_MAX
+from meshfold.testing import SimulatedMesh
+from storing import COUNTS, collect, eventually, values
+
+DELAYED: Route[Any] = Route(COUNTS.addr, COUNTS.schema, contract="at_least_once", delay="1m")
+
+
+async def test_the_events_of_a_minute_share_one_entry(simulated_mesh: SimulatedMesh) -> None:
+    edge = await simulated_mesh.start("edge")
+    shared = await edge.share(DELAYED).ready()
+    for number in range(150):
+        edge.graph.publish(DELAYED, number)
+        await asyncio.sleep(1.001)
+    assert (shared.counters["entries"], shared.counters["pending"]) == (2, 30)
+    await shared.close()
+    reader = await simulated_mesh.start("reader")
+    events = collect(reader)
+    reader.read(COUNTS, since="first")
+    await eventually(lambda: values(events) == list(range(150)))
+
+
+async def test_waiting_for_an_event_and_a_full_frame_end_the_delay(simulated_mesh: SimulatedMesh) -> None:
+    edge = await simulated_mesh.start("edge")
+    shared = await edge.share(DELAYED).ready()
+    edge.graph.publish(DELAYED, 0)
+    await shared.reached("durable", 5)
+    edge.graph.publish(DELAYED, 1)
+    await asyncio.sleep(5)
+    assert shared.counters["pending"] == 1
+    edge.graph.publish_many(DELAYED, range(FRAME_EVENTS_MAX))
+    await asyncio.sleep(5)
+    assert shared.counters["pending"] == 0
+
+
+def test_the_routes_that_match_and_a_copy_have_the_delay() -> None:
+    levels = route("{tank}/water/level", float, keep="7d", delay=0.5)
+    assert levels.of("tank-1").delay == pickle.loads(pickle.dumps(levels)).delay == "500ms"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"delay": "1m"},
+        {"delay": "1m", "contract": "effectively_once"},
+        {"delay": "2h", "keep": "7d"},
+        {"delay": 0, "keep": "7d"},
+    ],
+)
+def test_a_delay_that_cannot_hold_is_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(WiringError, match="delay"):
+        route("tank/water/level", float, **options)
