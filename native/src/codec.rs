@@ -7,6 +7,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyString};
 
+use crate::buffer::{PayloadDraft, PayloadView, join};
 use crate::errors::error;
 use crate::route::RouteBase;
 use crate::values::plain_scalar;
@@ -43,6 +44,18 @@ pub(crate) fn encode(route: &RouteBase, value: &Bound<'_, PyAny>) -> PyResult<Pa
 fn encode_any(route: &RouteBase, value: &Bound<'_, PyAny>) -> PyResult<Payload> {
     if !python(route.codec) {
         return scalar(route.codec, &route.text, value);
+    }
+    if route.has_tensors {
+        let schema = route.schema.bind(value.py());
+        let method = pyo3::intern!(value.py(), "encode_parts");
+        let parts = schema.call_method1(method, (value, route.text.as_str()))?;
+        if let Ok(view) = parts.cast::<PayloadView>() {
+            return Ok(view.get().0.clone());
+        }
+        return match parts.cast::<PayloadDraft>() {
+            Ok(draft) => Ok(draft.get().seal()),
+            Err(_) => join(&parts),
+        };
     }
     let bytes = route
         .schema
@@ -123,8 +136,20 @@ fn exact_scalar(codec: Codec, text: &str, value: &Bound<'_, PyAny>) -> PyResult<
     }
 }
 
+/// Decode a payload like `decode_bytes`. Tensors are views of it.
+#[inline]
+pub(crate) fn decode(py: Python<'_>, route: &RouteBase, payload: &Payload) -> PyResult<Py<PyAny>> {
+    if route.has_tensors {
+        let view = PayloadView(payload.clone());
+        return route
+            .schema
+            .call_method1(py, pyo3::intern!(py, "decode"), (view,));
+    }
+    decode_bytes(py, route, payload)
+}
+
 /// Decode bytes with the schema of the route. Raises `DecodeError` if they do not fit the schema.
-pub(crate) fn decode(py: Python<'_>, route: &RouteBase, bytes: &[u8]) -> PyResult<Py<PyAny>> {
+pub(crate) fn decode_bytes(py: Python<'_>, route: &RouteBase, bytes: &[u8]) -> PyResult<Py<PyAny>> {
     if python(route.codec) {
         let schema = route.schema.bind(py);
         return Ok(schema

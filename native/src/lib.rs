@@ -2,6 +2,7 @@
 
 mod actors;
 mod alarm;
+mod buffer;
 mod call;
 mod callbacks;
 mod clock;
@@ -60,6 +61,8 @@ mod _native {
     };
     #[pymodule_export]
     use crate::alarm::{Alarm, alarm_of, begin, now_ns, on_timed};
+    #[pymodule_export]
+    use crate::buffer::{PayloadDraft, PayloadView};
     #[pymodule_export]
     use crate::codec::{check_json, decode_scalar, encode_scalar};
     #[pymodule_export]

@@ -8,13 +8,15 @@ use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::codec::{decode, encode};
+use crate::codec::{decode_bytes, encode};
 
 /// The base class of `meshfold.core.Route`.
 #[pyclass(subclass, frozen, module = "meshfold._native")]
 pub(crate) struct RouteBase {
     pub(crate) tag: Tag,
     pub(crate) codec: Codec,
+    /// Whether the values have tensors, which share their memory with the payload.
+    pub(crate) has_tensors: bool,
     /// The Python schema. It encodes and decodes values that `codec` leaves to Python.
     pub(crate) schema: Py<PyAny>,
     /// The identity of that schema.
@@ -52,6 +54,7 @@ impl RouteBase {
         Ok(Self {
             tag,
             codec: Codec::named(codec),
+            has_tensors: codec == "tensor",
             schema_id: schema.getattr("id")?.extract()?,
             schema: schema.unbind(),
             text,
@@ -73,6 +76,6 @@ impl RouteBase {
 
     /// Decode bytes. Raises `DecodeError` if they do not fit the schema.
     fn decode_value(slf: &Bound<'_, Self>, data: &[u8]) -> PyResult<Py<PyAny>> {
-        decode(slf.py(), slf.get(), data)
+        decode_bytes(slf.py(), slf.get(), data)
     }
 }

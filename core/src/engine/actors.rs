@@ -232,8 +232,9 @@ impl Engine {
     /// Publish a result of a tick in the current turn.
     fn land_emit(&mut self, id: u32, route: usize, inputs: &Inputs, result: Emit, last: bool) {
         let own = self.next_id(route);
+        let plain = result.key.is_none() && result.further.is_none();
         match inputs {
-            Inputs::One(_, input) if result.key.is_none() && related(&input.id, &own) => {
+            Inputs::One(_, input) if plain && related(&input.id, &own) => {
                 if let Some(node) = self.count_result(id, route, input.taints) {
                     let mut brief = input.child(own, result.payload, Some(node.name.clone()));
                     self.number(route, &mut brief);
@@ -242,8 +243,8 @@ impl Engine {
             }
             _ => {
                 let mut item = inputs.origin();
-                item.key = result.key.or(item.key.take());
-                self.land_result(id, route, item, result.payload, Timing { now: true, last });
+                let payload = result.apply(&mut item);
+                self.land_result(id, route, item, payload, Timing { now: true, last });
             }
         }
     }

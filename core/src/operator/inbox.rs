@@ -20,9 +20,9 @@ use super::scatter::{NUMBERED, WAYS_MAX};
 use super::tick::Tick;
 use super::{BuildError, Fate, Item, Operator, Out, config, load, save};
 use crate::brief::Brief;
-use crate::event::EventId;
+use crate::event::{EventId, add_range};
 use crate::payload::Payload;
-use crate::registry::DELIVERY_DUPLICATED;
+use crate::registry::{DELIVERY_DUPLICATED, LINEAGE_TRUNCATED};
 use crate::taint;
 
 /// No tick is leased while this many results wait.
@@ -77,6 +77,48 @@ pub struct Emit {
     pub payload: Payload,
     /// The partition key. None: that of the tick.
     pub key: Option<Arc<str>>,
+    /// What it depends on besides the events of the tick.
+    pub further: Option<Box<Further>>,
+}
+
+/// Further causes of a result, such as an earlier event in the state of the actor.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Further {
+    /// Further parents.
+    pub parents: Vec<EventId>,
+    /// Further taint bits.
+    pub taints: u64,
+    /// Further labels.
+    pub labels: Vec<Arc<str>>,
+}
+
+impl Emit {
+    /// Give the item of a result its key and its further causes, and return the payload.
+    pub(crate) fn apply(self, item: &mut Item) -> Payload {
+        item.key = self.key.or(item.key.take());
+        let Some(further) = self.further else {
+            return self.payload;
+        };
+        item.mark(further.taints);
+        for label in further.labels {
+            if !item.labels.contains(&label) {
+                item.labels.push(label);
+            }
+        }
+        let own = item.id;
+        if !further.parents.is_empty()
+            && item.lineage.parents.is_empty()
+            && own != EventId::default()
+        {
+            item.lineage.parents.push(own.range());
+        }
+        for parent in further.parents {
+            if !add_range(&mut item.lineage.parents, parent.range()) {
+                item.mark(LINEAGE_TRUNCATED);
+            }
+        }
+        self.payload
+    }
 }
 
 /// What becomes of a leased tick.
@@ -355,10 +397,10 @@ impl Inbox {
 
     /// Queue a result.
     pub(crate) fn post(&mut self, mut item: Item, result: Emit) {
-        item.key = result.key.or(item.key.take());
         self.state.number += 1;
-        let (number, payload) = (self.state.number, result.payload);
-        if let Some(queue) = self.state.unsent.get_mut(result.output) {
+        let (number, output) = (self.state.number, result.output);
+        let payload = result.apply(&mut item);
+        if let Some(queue) = self.state.unsent.get_mut(output) {
             queue.push_back(Unsent {
                 number,
                 item,

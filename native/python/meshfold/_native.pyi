@@ -251,8 +251,26 @@ class TickBase:
     def __getitem__(self, port: In[_T], /) -> _T: ...
     @overload
     def __getitem__(self, port: str, /) -> Any: ...
-    def emit(self, port: Out[_T] | str, value: _T, *, key: str | None = None) -> None: ...
+    def emit(
+        self,
+        port: Out[_T] | str,
+        value: _T,
+        *,
+        key: str | None = None,
+        taints: Sequence[str] | None = None,
+        labels: Sequence[str] | None = None,
+        parents: Sequence[Event[Any] | str] | None = None,
+    ) -> None: ...
     def done(self, **outputs: Any) -> None: ...
+
+@final
+class PayloadDraft:
+    def __new__(cls, size: int) -> Self: ...
+    def __len__(self) -> int: ...
+
+@final
+class PayloadView:
+    def __len__(self) -> int: ...
 
 class StepBase:
     number: int

@@ -40,6 +40,7 @@ fn result_of((output, data, key): ResultRow<'_>) -> Emit {
         output,
         payload: Payload::copy(data.as_bytes()),
         key: key.map(Arc::from),
+        further: None,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meshfold_core::operator::inbox::{Cause, Emit};
+use meshfold_core::operator::inbox::{Cause, Emit, Further};
 use meshfold_core::operator::inputs::Inputs;
 use pyo3::exceptions::PyValueError;
 use pyo3::gc::{PyTraverseError, PyVisit};
@@ -10,6 +10,7 @@ use pyo3::prelude::*;
 
 use super::StepBase;
 use crate::codec::{decode, encode};
+use crate::convert::{ids, taint_bits, texts};
 use crate::event::{Event, id_text};
 use crate::turn::tainted;
 
@@ -53,6 +54,31 @@ pub(super) fn is_unshared(tick: &Bound<'_, TickBase>) -> bool {
     unsafe { pyo3::ffi::Py_REFCNT(tick.as_ptr()) == 1 }
 }
 
+/// Read the further causes of a result. None if there are none.
+fn further(
+    taints: Option<&Bound<'_, PyAny>>,
+    labels: Option<&Bound<'_, PyAny>>,
+    parents: Option<&Bound<'_, PyAny>>,
+) -> PyResult<Option<Box<Further>>> {
+    let mut further = Further::default();
+    if let Some(taints) = taints {
+        further.taints = taint_bits(taints.py(), taints)?;
+    }
+    if let Some(labels) = labels {
+        further.labels = texts(labels.py(), labels, "labels")?;
+    }
+    if let Some(parents) = parents {
+        further.parents = ids(parents.py(), parents)?;
+        for parent in parents.try_iter()? {
+            if let Ok(event) = parent?.cast::<Event>() {
+                further.taints |= event.get().inner.taints;
+            }
+        }
+    }
+    let any = further.taints != 0 || !further.labels.is_empty() || !further.parents.is_empty();
+    Ok(any.then(|| Box::new(further)))
+}
+
 /// What a tick may emit. It is a copy, because no tick is borrowed while Python code encodes a value.
 pub(super) struct Limits {
     refused: u128,
@@ -85,6 +111,7 @@ impl Limits {
             output,
             payload,
             key: None,
+            further: None,
         })
     }
 }
@@ -268,20 +295,27 @@ impl TickBase {
     ///
     /// :param port: the output, or its name
     /// :param key: the partition key of the event. None: that of the input
+    /// :param taints: taints besides those of the inputs, such as those of earlier events in the state
+    /// :param labels: labels besides those of the inputs
+    /// :param parents: earlier events, or their ids, that the value also depends on. An event adds its taints
     /// :raises `EncodeError`: if the value does not fit the type of the output
     /// :raises `TaintExceeded`: if the taints of the inputs exceed the declared bound of the output
     /// :raises `QueueFull`: if the tick has emitted 1,048,576 values
     /// :raises `WiringError`: if the actor has no such output, or the tick has ended
-    #[pyo3(signature = (port, value, *, key = None))]
+    #[pyo3(signature = (port, value, *, key = None, taints = None, labels = None, parents = None))]
     fn emit(
         slf: &Bound<'_, Self>,
         port: &Bound<'_, PyAny>,
         value: &Bound<'_, PyAny>,
         key: Option<&str>,
+        taints: Option<&Bound<'_, PyAny>>,
+        labels: Option<&Bound<'_, PyAny>>,
+        parents: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<()> {
         let (step, limits) = Self::open(slf)?;
         let mut result = limits.encode(&step, port, value)?;
         result.key = key.map(Arc::from);
+        result.further = further(taints, labels, parents)?;
         Self::still_open(slf, &step)?.keep(step.get(), result);
         Ok(())
     }

@@ -179,6 +179,13 @@ class Actor:
         """
         return {}
 
+    def always_emits(self) -> Sequence[str]:
+        """Return the outputs that get exactly one event in each tick that does not fail, except ticks of optional inputs.
+
+        Where such branches meet again at an actor that waits with `zip`, a failed tick does not shift the later pairs.
+        """
+        return ()
+
     @classmethod
     def defines(cls, method: str) -> bool:
         """Return whether the class overrides a method of `Actor`."""
@@ -203,10 +210,6 @@ class NativeActor(Actor, ABC):
 
     #: Whether its results start turns of their own.
     cuts_cycles: bool = False
-
-    def always_emits(self) -> Sequence[str]:
-        """Return the outputs that get exactly one event in each tick that does not fail."""
-        return ()
 
     @abstractmethod
     def native(self) -> Native:

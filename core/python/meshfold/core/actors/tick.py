@@ -17,7 +17,7 @@ from meshfold.core.errors import WiringError, WouldBlock
 
 if TYPE_CHECKING:
     from meshfold.core.actors.effects import Effects
-    from meshfold.core.actors.ports import Out
+    from meshfold.core.actors.ports import In, Out
     from meshfold.core.model.problems import Problems
 
 __all__ = ("Ending", "Sender", "Tick")
@@ -53,6 +53,17 @@ class Tick(TickBase, Generic[S]):
     """
 
     __slots__ = ()
+
+    def fetch(self, port: In[T] | str) -> T:
+        """Return the value of an input like `tick[port]`, and fetch it first if its payload is lazy.
+
+        That may wait for another node, so the actor should run in a thread.
+
+        :raises PayloadGone: if the payload is no longer there, or its route no longer retains the event
+        :raises WiringError: as `tick[port]` does, and for a lazy payload in a process. See also `Payloads.open`
+        """
+        value: T = self._step.fetch(self.event(port))
+        return value
 
     # State
 

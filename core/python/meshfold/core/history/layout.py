@@ -121,6 +121,8 @@ class Layout:
                 plain = self._protobuf_row(event.value)
             case "numpy":
                 plain = event.value.tolist() if self.fields["value"] else self.schema.plain(event.value)
+            case "tensor":
+                plain = self.schema.plain(event.value)
             case _:
                 plain = event.value
         return [(plain or {}) if self._is_record else {"value": plain}]

@@ -7,7 +7,8 @@ Decoding never runs code from the data: there is no pickle, YAML or marshal code
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeVar, cast, get_args
 
 from meshfold._native import decode_scalar, encode_scalar
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     import numpy
     from google.protobuf.message import Message
     from meshfold.core.schema.contract import Convert, Upcaster
+    from numpy.typing import NDArray
 
     Proto = TypeVar("Proto", bound=Message)
 
@@ -65,7 +67,7 @@ class Schema(Generic[T]):
     (False, True)
 
 
-    :param kind: bytes, float, int, bool, str, json, protobuf, numpy or arrow
+    :param kind: bytes, float, int, bool, str, json, protobuf, numpy, tensor or arrow
     :param name: a name for listings and messages. For a scalar it also says what the values mean, so readers compare it
     :param unit: the unit of the values, such as `°C`. Part of the identity
     :param version: the version of the type, from 1. Raise it for a change that is not compatible. Readers
@@ -222,6 +224,68 @@ class Schema(Generic[T]):
         return Schema("numpy", name=name or codec.name, version=version, compress=compress, codec=codec)
 
     @classmethod
+    def tensor(
+        cls,
+        dtype: Any,
+        rank: Integer | tuple[Integer | None, ...],
+        *,
+        unit: Text | None = None,
+        name: Text | None = None,
+        version: Integer = 1,
+        compress: Compress = "never",
+    ) -> Schema[NDArray[Any]]:
+        """Arrays of numbers, each with its own shape. Publishing copies one once, and readers get read-only views.
+
+        Annotate the fields of a dataclass or `msgspec.Struct` with it, to send tensors together with plain fields:
+
+        >>> from dataclasses import dataclass
+        >>> from typing import Annotated
+        >>> import numpy
+        >>> @dataclass
+        ... class Sound:
+        ...     samples: Annotated[numpy.ndarray, Schema.tensor("int16", 1)]
+        ...     rate: float
+        >>> sounds = Schema.of(Sound)
+        >>> sounds.decode(sounds.encode(Sound(numpy.arange(3, dtype="int16"), 8000.0)))
+        Sound(samples=array([0, 1, 2], dtype=int16), rate=8000.0)
+
+
+        :param dtype: a NumPy dtype of bools, ints, floats or complex numbers
+        :param rank: the number of axes, up to 16. Or the length of each, with None for any length, such as `(None, 3)`
+        :param unit: the unit of the numbers. Part of the identity, except in a record
+        :raises SchemaMismatch: if the dtype or the rank is not valid, or NumPy is not installed
+        """
+        from meshfold.core.schema.tensor_codec import TensorCodec, layout_of
+
+        codec = TensorCodec({"": layout_of(dtype, rank)})
+        return Schema(
+            "tensor", name=name or codec.name, unit=unit, version=version, compress=compress, codec=codec
+        )
+
+    @staticmethod
+    def empty_tensor(shape: Sequence[Integer], dtype: Any) -> NDArray[Any]:
+        """Return an array to fill, like `numpy.empty`. An event takes over its memory, instead of copying it.
+
+        That holds for the only tensor of a value, from 64 KiB. The array is read-only once it is published. Do not write to it
+        through a view that you made earlier, because that would change the event.
+
+        >>> frames = route("gate", "camera", "frames", schema=Schema.tensor("uint8", 3))
+        >>> pixels = Schema.empty_tensor((480, 640, 3), "uint8")
+        >>> pixels[:] = 255
+        >>> event = graph.publish(frames, pixels)
+        >>> pixels.flags.writeable
+        False
+
+
+        :param shape: the length of each axis
+        :param dtype: anything that `numpy.dtype` accepts
+        :raises ValueError: if a length is negative
+        """
+        from meshfold.core.schema.tensor_codec import empty_tensor
+
+        return empty_tensor(shape, dtype)
+
+    @classmethod
     def arrow(
         cls, schema: Any, *, name: Text = "arrow", version: Integer = 1, compress: Compress = "never"
     ) -> Schema[Any]:
@@ -244,7 +308,7 @@ class Schema(Generic[T]):
 
 
         :param of: bytes, float, int, bool, str, a dataclass, `msgspec.Struct`, `TypedDict`, pydantic model or protobuf
-            message, or a list, dict or union of records
+            message, or a list, dict or union of records. A dataclass or struct may have fields of `Schema.tensor`
         :raises SchemaMismatch: if the type is not supported
         """
         kind = SCALARS.get(of)
@@ -252,6 +316,13 @@ class Schema(Generic[T]):
             return Schema(kind, name=name or kind, version=version)
         if hasattr(of, "DESCRIPTOR") and hasattr(of, "SerializeToString"):
             return cast("Schema[Value]", cls.protobuf(cast("Any", of), name=name, version=version))
+        if "numpy" in sys.modules and (
+            hasattr(of, "__dataclass_fields__") or hasattr(of, "__struct_fields__")
+        ):
+            from meshfold.core.schema.tensor_codec import record_codec
+
+            if (codec := record_codec(of)) is not None:
+                return Schema("tensor", name=name or codec.name, version=version, codec=codec)
         return cls.json(of, name=name, version=version)
 
     @classmethod
@@ -438,6 +509,11 @@ class Schema(Generic[T]):
             )
         return data
 
+    def encode_parts(self, value: T, where: Text) -> object:
+        """Encode a value with tensors as buffers that the engine joins or takes over. Raises the errors of `encode`."""
+        codec: Any = self.codec
+        return self._guard(codec.encode_parts, value, where)
+
     def rows(self, values: Any, where: Text = "") -> Rows | None:
         """Encode many values as one buffer, with a row width or offsets. None if they have to be encoded one by one.
 
@@ -521,7 +597,7 @@ def _unfit(kind: str) -> tuple[type[BaseException], ...]:
         from google.protobuf.message import Error
 
         return (*UNFIT, Error)
-    if kind == "json":
+    if kind in ("json", "tensor"):
         import msgspec
 
         return (*UNFIT, msgspec.MsgspecError)

@@ -22,7 +22,10 @@ STEPS_MAX: Final = 20_000
 LISTED_MAX: Final = 8
 #: The numbers of protobuf's types: written, and read with the same bytes. int32 and uint32 to 64 bits, and sint32 to sint64.
 _PROTOBUF_WIDER: Final = ((5, 3), (13, 4), (13, 3), (17, 18))
-_ARROW_FLOATS: Final = {"halffloat": "<f2", "float": "<f4", "double": "<f8"}
+#: The floats of Arrow and of tensors.
+_FLOATS: Final = {"halffloat": "<f2", "float": "<f4", "double": "<f8"} | {
+    f"float{size * 8}": f"<f{size}" for size in (2, 4, 8)
+}
 
 
 @dataclass(slots=True)
@@ -266,6 +269,26 @@ def _numpy(reader: Shape, writer: Shape) -> Changes:
     return Changes() if fits and reader["shape"] == writer["shape"] else _retyped()
 
 
+def _tensor(reader: Shape, writer: Shape) -> Changes:
+    """The numbers of a tensor may widen, and an axis may lose its fixed length."""
+    changes = _json(reader["fields"], writer["fields"])
+    for name in sorted(reader["tensors"].keys() | writer["tensors"].keys()):
+        if name not in writer["tensors"]:
+            changes.only_in_reader(name or "the tensor", required=True)
+        elif name not in reader["tensors"]:
+            changes.only_in_writer(name or "the tensor", required=True)
+        elif not _holds_tensor(reader["tensors"][name], writer["tensors"][name]):
+            changes.include(_retyped(), name)
+    return changes
+
+
+def _holds_tensor(reader: Shape, writer: Shape) -> bool:
+    axes = len(reader["shape"]) == len(writer["shape"]) and all(
+        read in (None, written) for read, written in zip(reader["shape"], writer["shape"], strict=True)
+    )
+    return axes and _holds(_spelled(reader["dtype"]), _spelled(writer["dtype"]))
+
+
 def _arrow(reader: Shape, writer: Shape) -> Changes:
     """The default of a column that may be null is null."""
     changes = Changes()
@@ -281,17 +304,18 @@ def _arrow(reader: Shape, writer: Shape) -> Changes:
     return changes
 
 
-def _spelled(arrow_type: Any) -> Any:
-    if not isinstance(arrow_type, str):
-        return arrow_type
-    if integer := re.fullmatch(r"(u?)int(\d+)", arrow_type):
+def _spelled(name: Any) -> Any:
+    if not isinstance(name, str):
+        return name
+    if integer := re.fullmatch(r"(u?)int(\d+)", name):
         return f"<{integer[1] or 'i'}{int(integer[2]) // 8}"
-    return _ARROW_FLOATS.get(arrow_type, arrow_type)
+    return _FLOATS.get(name, name)
 
 
 _SHAPES: Final[dict[str, Callable[[Shape, Shape], Changes]]] = {
     "json": _json,
     "protobuf": _protobuf,
     "numpy": _numpy,
+    "tensor": _tensor,
     "arrow": _arrow,
 }

@@ -83,8 +83,8 @@ def canonical(descriptor: dict[str, Any]) -> bytes:
 
 
 def identity_of(descriptor: dict[str, Any]) -> bytes:
-    """Return the identity of a schema. The name of a JSON schema is usually that of a class, and is no part of it."""
-    if descriptor["kind"] == "json":
+    """Return the identity of a schema. The name of a record is usually that of a class, and is no part of it."""
+    if descriptor["kind"] in ("json", "tensor"):
         descriptor = {key: part for key, part in descriptor.items() if key != "name"}
     return hashlib.sha256(canonical(descriptor)).digest()[:8]
 

@@ -13,7 +13,7 @@ from meshfold.core.schema.codec import SCALARS, UNFIT, Codec, Rows, finite, said
 
 __all__ = ("parse_description", "read_descriptor")
 
-_FAMILIES: Final = ("json", "protobuf", "numpy", "arrow")
+_FAMILIES: Final = ("json", "protobuf", "numpy", "tensor", "arrow")
 NAME_CHARACTERS_MAX: Final = 256
 
 
@@ -105,6 +105,8 @@ class _Absent:
     def encode(self, value: Any) -> bytes:
         """Raise EncodeError."""
         raise self._refuse()
+
+    encode_parts = encode
 
     def decode(self, data: bytes) -> Any:
         """Raise SchemaMismatch."""

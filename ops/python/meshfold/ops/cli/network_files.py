@@ -9,7 +9,8 @@ from types import ModuleType
 from typing import Any
 
 from meshfold.core import Graph
-from meshfold.core.actors import Actor, FunctionActor, Network, templates
+from meshfold.core.actors import Actor, FunctionActor, Network
+from meshfold.core.actors.catalog import effects_of
 from meshfold.core.actors.files.document import read_network
 from meshfold.core.actors.files.loader import Loader
 from meshfold.core.actors.files.placeholder import PLACEHOLDER
@@ -86,7 +87,5 @@ def review(file: Path, modules: list[str] | None, config: Path | None) -> dict[s
         "errors": [str(error) for error in errors],
         "warnings": warnings
         + [f"{name} is a placeholder" for name, use in uses.items() if use == PLACEHOLDER],
-        "effects": sorted(
-            {effect for info in templates() if info.name in uses.values() for effect in info.effects}
-        ),
+        "effects": effects_of(uses.values()),
     }

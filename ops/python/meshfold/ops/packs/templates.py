@@ -9,7 +9,8 @@ from typing import Any
 
 import msgspec
 from meshfold.core import Graph
-from meshfold.core.actors import Actor, Blueprint, FunctionActor, Network, templates
+from meshfold.core.actors import Actor, Blueprint, FunctionActor, Network
+from meshfold.core.actors.catalog import effects_of
 from meshfold.core.actors.files.document import read_network
 from meshfold.core.actors.files.syntax import syntax_of
 from meshfold.core.actors.ports import In, Out, ports_of
@@ -120,9 +121,7 @@ def _describe_network(declared: PackTemplate, made: NetworkTemplate) -> PackTemp
         parameters={
             name: made.spec.actors[actor].config.get(own) for name, (actor, _, own) in firsts.items()
         },
-        effects=tuple(
-            sorted({effect for info in templates() if info.name in used for effect in info.effects})
-        ),
+        effects=tuple(effects_of(used)),
     )
 
 

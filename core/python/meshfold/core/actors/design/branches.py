@@ -32,7 +32,7 @@ class Branches:
         #: for each actor, the nearest output or actor whose every event gives one event on each of its inputs
         self._fork: dict[str, str] = {}
         for name in topology.in_order() if any(map(self._zips, self._members)) else ():
-            inputs = self._inputs(name)
+            inputs = self._leading_inputs(name)
             if len(inputs) == 1 and (only := self._only_source(inputs[0])) is not None:
                 self._fork[name] = only
             elif self._zips(name):
@@ -60,6 +60,13 @@ class Branches:
     def _inputs(self, name: str) -> list[str]:
         return [f"{name}.{own}" for own in self._members[name].inputs]
 
+    def _leading_inputs(self, name: str) -> list[str]:
+        """Return the inputs whose events give results. The optional ones of a Python actor may only set something."""
+        actor = self._members[name].actor
+        has_settings = not isinstance(actor, NativeActor) and actor.wait == "any" and actor.always_emits()
+        settings = [f"{name}.{own}" for own in actor.optional_inputs] if has_settings else []
+        return [port for port in self._inputs(name) if port not in settings]
+
     def _zips(self, name: str) -> bool:
         member = self._members[name]
         return member.actor.wait == "zip" and len(member.inputs) > 1
@@ -83,12 +90,10 @@ class Branches:
     def _is_one_for_one(self, output: str) -> bool:
         name = actor_of(output)
         member = self._members[name]
-        if member.streams or (len(member.inputs) != 1 and name not in self._fork):
+        if member.streams or (len(self._leading_inputs(name)) != 1 and name not in self._fork):
             return False
         own = output.rpartition(".")[2]
-        if isinstance(member.actor, NativeActor):
-            return own in member.actor.always_emits()
-        return own == "out" and function_of(member.actor) is not None
+        return own in member.actor.always_emits() or (own == "out" and function_of(member.actor) is not None)
 
     def _upstream(self, port: str) -> set[str]:
         """Return the actors from which events can reach an input."""

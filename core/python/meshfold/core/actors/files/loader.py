@@ -122,7 +122,7 @@ class Loader:
         return inner
 
     def _find(self, actor: ActorSpec) -> object:
-        from meshfold.core.actors.catalog import template, templates
+        from meshfold.core.actors.catalog import template, template_names
 
         if actor.use in self.actors:
             return self.actors[actor.use]
@@ -134,7 +134,7 @@ class Loader:
                     f"{actor.use:.100} is a template of a pack", fix="pass packs=", item=actor.use
                 )
             return self.packs.template(actor.use)
-        names = [info.name for info in templates()]
+        names = template_names()
         if actor.use not in names:
             error = unknown("template or actor", actor.use, [*names, *self.actors])
             near = f"{error.fix} If not, " if error.fix.endswith("?") else ""

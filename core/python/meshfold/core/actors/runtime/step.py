@@ -6,14 +6,15 @@ import math
 import time
 from abc import ABC, abstractmethod
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
-from meshfold._native import StepBase, in_turn, wall_ns
+from meshfold._native import StepBase, find_event, in_turn, wall_ns
 from meshfold.core.actors.names import unknown
 from meshfold.core.actors.ports import In, Out
 from meshfold.core.actors.report import NetworkEvent
 from meshfold.core.actors.tick import Tick
 from meshfold.core.errors import QueueFull, WiringError, WouldBlock
+from meshfold.core.model.ids import parse_event_id
 from meshfold.core.operators.stage import Fold
 
 if TYPE_CHECKING:
@@ -22,7 +23,9 @@ if TYPE_CHECKING:
     from meshfold.core.actors.actor import Actor
     from meshfold.core.actors.report import Reports
     from meshfold.core.actors.streams.writer import StreamWriter
+    from meshfold.core.graph import Graph
     from meshfold.core.kernel.kernel import Kernel
+    from meshfold.core.model.event import Event
     from meshfold.core.model.problems import Problems
 
 __all__ = ("Checkpointed", "LocalStep", "Step")
@@ -88,6 +91,14 @@ class Step(StepBase, ABC):
             fix="declare it as Out(ByteStream), and open it after start",
             item=name,
         )
+
+    def fetch(self, event: Event[Any]) -> Any:
+        """Return the value of an event. Raises the errors of `Tick.fetch`."""
+        if event.payload_size == 0 and event.payload is None:
+            raise WiringError(
+                f"{self.name} cannot fetch a lazy payload in a process", fix="use a thread", item=self.name
+            )
+        return event.value
 
     def output(self, port: Out[Any] | str) -> int:
         """Return the number of an output.
@@ -192,6 +203,17 @@ class LocalStep(Step):
 
     def is_stopping(self) -> bool:
         return self.stopping
+
+    def fetch(self, event: Event[Any]) -> Any:
+        # Connections pass a lazy event on without its reference.
+        graph = cast("Graph", self.graph)
+        while event.payload_size == 0 and event.payload is None and event.payload_reference is None:
+            parents = event.parents
+            parent = find_event(graph, *parse_event_id(parents[0])) if len(parents) == 1 else None
+            if parent is None or parent.route.schema.id != event.route.schema.id:
+                break
+            event = parent
+        return graph.payloads.open(event).value
 
     def send(self, tick: Tick[Any], result: tuple[int, bytes, str | None], timeout: float | None) -> None:
         end = math.inf if timeout is None else time.monotonic() + timeout
