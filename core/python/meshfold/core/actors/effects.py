@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from meshfold.core.errors import EffectDenied, WiringError
@@ -33,6 +33,10 @@ class Effects:
     :param http: servers that may get requests, as `host:port`. The port `*` stands for all. Hosts are compared by name
     :param listen: addresses on which a server may listen, in the same form
     :param programs: programs that may be started, by the name or path with which they are started
+    :param connect: servers that may be reached by other protocols than HTTP, as `host:port`
+    :param devices: devices that may be opened, such as `/dev/video0`, or folders of them
+    :param secrets: files and folders with passwords and keys, and variables of the environment as `$NAME`. Templates use them
+        to log in, and never emit them. Keep them out of `files`
     :raises WiringError: if one of these is a single text, or an address is not valid
     """
 
@@ -40,15 +44,23 @@ class Effects:
     http: Sequence[str] = ()
     listen: Sequence[str] = ()
     programs: Sequence[str] = ()
+    connect: Sequence[str] = ()
+    devices: Sequence[str | os.PathLike[str]] = ()
+    secrets: Sequence[str | os.PathLike[str]] = ()
 
     def __post_init__(self) -> None:
-        for name in ("files", "http", "listen", "programs"):
+        for name in ("files", "http", "listen", "programs", "connect", "devices", "secrets"):
             given = getattr(self, name)
             if isinstance(given, str | os.PathLike) or "" in given:
                 raise WiringError(f"{name} cannot be {given!r}", fix="use a list of names", item=name)
             # Links are resolved now, so that a later link or working directory allows nothing more.
-            object.__setattr__(self, name, tuple(map(os.path.realpath, given) if name == "files" else given))
-        for address in (*self.http, *self.listen):
+            if name == "files":
+                given = map(os.path.realpath, given)
+            elif name in ("devices", "secrets"):
+                # Their links change when a device is plugged in or a secret is renewed, so they are resolved at each use.
+                given = (path if str(path).startswith("$") else os.path.abspath(path) for path in given)
+            object.__setattr__(self, name, tuple(given))
+        for address in (*self.http, *self.listen, *self.connect):
             split_address(address)
 
     def check_path(self, path: str | os.PathLike[str]) -> Path:
@@ -56,13 +68,51 @@ class Effects:
 
         :raises EffectDenied: if that is not within `files`
         """
+        return _within("files", self.files, path)
+
+    def check_device(self, path: str | os.PathLike[str]) -> Path:
+        """Return the absolute path of a device, without links.
+
+        :raises EffectDenied: if that is not within `devices`
+        """
+        return _within("devices", [os.path.realpath(allowed) for allowed in self.devices], path)
+
+    def check_secret(self, path: str | os.PathLike[str]) -> Path:
+        """Return the absolute path of a file with a secret, without links.
+
+        :raises EffectDenied: if that is not within `secrets`
+        """
+        folders = [os.path.realpath(allowed) for allowed in self.secrets if not str(allowed).startswith("$")]
+        return _within("secrets", folders, path)
+
+    def reveal(self, secret: Mapping[Any, str]) -> str:
+        """Return the secret that `{"$file": path}` or `{"$env": name}` refers to, without a final line break. It is read each time.
+
+        :raises EffectDenied: if it is not within `secrets`
+        :raises WiringError: if the reference has another form, or the secret cannot be read
+        """
+        if list(secret) not in (["$file"], ["$env"]):
+            fix = 'write {"$file": path} or {"$env": name}'
+            raise WiringError("this does not refer to a secret", fix=fix, item="secret")
+        ((kind, name),) = secret.items()
+        if kind == "$env" and f"${name}" not in self.secrets:
+            raise _denied("secrets", f"${name}")
         try:
-            real = Path(os.path.realpath(path))
-        except ValueError:
-            raise _denied("files", ascii(path)) from None
-        if not any(real.is_relative_to(allowed) for allowed in self.files):
-            raise _denied("files", str(real))
-        return real
+            text = os.environ[name] if kind == "$env" else self.check_secret(name).read_text("utf-8")
+        except (KeyError, OSError, UnicodeError) as error:
+            what = f"the secret {name:.300} cannot be read ({type(error).__name__})"
+            raise WiringError(what, fix="provide it as a text", item="secret") from None
+        return text.rstrip("\r\n")
+
+    def check_connect(self, address: str) -> tuple[str, int]:
+        """Return the host and the port of an address.
+
+        :raises EffectDenied: if they are not in `connect`
+        :raises WiringError: if it is not `host:port`
+        """
+        host, port = split_address(address)
+        self._check("connect", self.connect, host, port or 0)
+        return host, port or 0
 
     def check_url(self, url: str) -> tuple[str, int]:
         """Return the host and the port of a URL.
@@ -95,6 +145,16 @@ class Effects:
     def _check(self, effect: str, allowed: Sequence[str], host: str, port: int) -> None:
         if not {(host, port), (host, None)} & set(map(split_address, allowed)):
             raise _denied(effect, f"{host}:{port}")
+
+
+def _within(effect: str, folders: Sequence[str | os.PathLike[str]], path: str | os.PathLike[str]) -> Path:
+    try:
+        real = Path(os.path.realpath(path))
+    except ValueError:
+        raise _denied(effect, ascii(path)) from None
+    if not any(real.is_relative_to(allowed) for allowed in folders):
+        raise _denied(effect, str(real))
+    return real
 
 
 def split_url(url: str) -> tuple[str, int]:

@@ -43,6 +43,14 @@ def run(
     allow_listen: Annotated[
         list[str] | None, typer.Option(help="a host:port on which templates may listen")
     ] = None,
+    allow_connect: Annotated[
+        list[str] | None, typer.Option(help="a host:port that may be reached by other protocols than HTTP")
+    ] = None,
+    allow_devices: Annotated[list[str] | None, typer.Option(help="a device that may be opened")] = None,
+    allow_programs: Annotated[list[str] | None, typer.Option(help="a program that may be started")] = None,
+    allow_secrets: Annotated[
+        list[str] | None, typer.Option(help="a folder with secrets, or a variable as '$NAME'")
+    ] = None,
     for_: For = None,
     once: Annotated[bool, typer.Option("--once", help="stop when the initial events are processed")] = False,
     watch: Annotated[
@@ -65,7 +73,15 @@ def run(
     from meshfold.ops.packs import Packs
 
     for_s = None if for_ is None else parse_duration(for_, "--for")
-    effects = Effects(files=allow_files or (), http=allow_http or (), listen=allow_listen or ())
+    effects = Effects(
+        files=allow_files or (),
+        http=allow_http or (),
+        listen=allow_listen or (),
+        connect=allow_connect or (),
+        devices=allow_devices or (),
+        programs=allow_programs or (),
+        secrets=allow_secrets or (),
+    )
     packs = Packs.open(config)
     with contextlib.ExitStack() as held, naming_options():
         options: dict[str, Any] = {"effects": effects, "packs": packs}

@@ -6,16 +6,18 @@ import base64
 import contextlib
 import re
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
 
 import msgspec
 from meshfold._native import check_json
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from email.message import Message
 
     from meshfold.core.model.event import Event
 
-__all__ = ("JSON", "body_of", "headers_to_send", "read_body", "read_headers")
+__all__ = ("JSON", "body_of", "fill_url", "headers_to_send", "read_body", "read_headers")
 
 JSON: Final = "application/json"
 _NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
@@ -33,6 +35,27 @@ def body_of(event: Event[Any]) -> tuple[bytes, str]:
     if isinstance(value, str):
         return value.encode(), "text/plain; charset=utf-8"
     return schema.encode(value) if schema.kind == "json" else msgspec.json.encode(schema.plain(value)), JSON
+
+
+def fill_url(url: str, event: Callable[[], Event[Any]]) -> str:
+    """Return a URL with the quoted fields of an event in place of each `{name}`.
+
+    :raises ValueError: if a field is missing, is no text, number or bool, or would lead to another path
+    """
+    query_at = url.find("?") if "?" in url else len(url)
+
+    def filled(place: re.Match[str]) -> str:
+        plain = event().route.schema.plain(event().value)
+        value = (plain if isinstance(plain, dict) else {"value": plain}).get(place[1])
+        if not isinstance(value, str | int | float):
+            raise ValueError(f"the URL needs the field {place[1]} as a text, a number or a bool")  # noqa: TRY004
+        text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+        # Some servers unquote a path before they resolve its dots.
+        if place.start() < query_at and {"", ".", ".."} & set(re.split(r"[/\\]", text)):
+            raise ValueError(f"{place[1]} cannot be {text!r:.100} in a path")
+        return quote(text, safe="")
+
+    return re.sub(r"{(\w+)}", filled, url)
 
 
 def read_body(data: bytes, headers: Message, *, strict: bool) -> Any:

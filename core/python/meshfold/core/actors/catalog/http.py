@@ -15,7 +15,8 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 from meshfold.core.actors.actor import Actor
-from meshfold.core.actors.catalog.bodies import body_of, headers_to_send, read_body, read_headers
+from meshfold.core.actors.catalog.bodies import body_of, fill_url, headers_to_send, read_body, read_headers
+from meshfold.core.actors.catalog.certificate import Certificate
 from meshfold.core.actors.catalog.entry import Entry, Seconds, Size
 from meshfold.core.actors.catalog.http_server import Exchanges, Listening, Method, Response, Server, cut
 from meshfold.core.actors.catalog.port_types import port_type
@@ -24,6 +25,8 @@ from meshfold.core.actors.ports import In, Out
 from meshfold.core.errors import WiringError
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from meshfold.core.actors.tick import Tick
 
 __all__ = ("HttpListen", "HttpReply", "HttpRequest")
@@ -43,6 +46,10 @@ class HttpRequest(Actor):
 
     `error` gets the reason if there was no complete response within `timeout`, also after `retries`. A response above `bytes_max`
     is a failure. Redirects are not followed, and no proxy is used. The last object on `headers` is put over the parameter.
+
+    `{name}` in the path or the query of `url` stands for that field of the event, and `{value}` for an event that is no object.
+    Values are quoted, so they cannot change the path or add a parameter. With `parallel` there is no input `headers`, and
+    `workers=8` in `Network.add` sends eight requests at once.
 
     GET and HEAD send no body. Other methods send bytes and texts as they are and other values as JSON, with the id of the tick
     as `idempotency-key`. A body that arrives is JSON if its content type says so, or a text, or else `{base64}`.
@@ -65,9 +72,12 @@ class HttpRequest(Actor):
         timeout: Seconds = 30.0
         bytes_max: Size = 8 << 20
         retries: Retries = 0
+        parallel: bool = False
 
         def __post_init__(self) -> None:
             split_url(self.url)
+            if "{" in urlsplit(self.url).netloc:
+                raise ValueError("an event cannot choose the server")
             self.headers = headers_to_send(self.headers or {})
 
     @dataclass
@@ -75,6 +85,14 @@ class HttpRequest(Actor):
         """The last object on `headers`."""
 
         headers: dict[str, str] = field(default_factory=dict[str, str])
+
+    def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
+        """Ticks that run at once can have no state, so they cannot remember headers."""
+        ports = dict(super().ports())
+        if self.config.parallel:
+            vars(self)["State"] = None
+            del ports["headers"]
+        return ports
 
     def check_effects(self) -> None:
         """Refuse to start if the server is not allowed."""
@@ -86,14 +104,15 @@ class HttpRequest(Actor):
             tick.state.headers = headers_to_send(tick[self.headers])
             return tick.done()
         body = None
-        headers = self.config.headers | tick.state.headers
+        url = fill_url(self.config.url, lambda: tick.event(self.body))
+        headers = self.config.headers | ({} if self.config.parallel else tick.state.headers)
         if self.config.method not in ("GET", "HEAD"):
             body, content_type = body_of(tick.event(self.body))
             headers = {"content-type": content_type, "idempotency-key": tick.id, **headers}
         attempt = 0
         while True:
             try:
-                return tick.done(out=self._exchange(body, headers))
+                return tick.done(out=self._exchange(url, body, headers))
             except (OSError, HTTPException) as error:
                 if attempt == self.config.retries or tick.stopping:
                     return tick.done(error=f"{type(error).__name__}: {error}")
@@ -104,11 +123,11 @@ class HttpRequest(Actor):
     def _tls(self) -> ssl.SSLContext:
         return ssl.create_default_context()
 
-    def _exchange(self, body: bytes | None, headers: dict[str, str]) -> dict[str, Any]:
+    def _exchange(self, address: str, body: bytes | None, headers: dict[str, str]) -> dict[str, Any]:
         config = self.config
         end = time.monotonic() + self.config.timeout
-        (host, port) = (self.effects or Effects()).check_url(config.url)
-        url = urlsplit(config.url)
+        (host, port) = (self.effects or Effects()).check_url(address)
+        url = urlsplit(address)
         target = quote((url.path or "/") + (url.query and f"?{url.query}"), safe="%/?:@!$&'()*+,;=[]")
         connect = (
             functools.partial(HTTPSConnection, context=self._tls) if url.scheme == "https" else HTTPConnection
@@ -134,7 +153,7 @@ class HttpRequest(Actor):
             "status": response.status,
             "headers": read_headers(response.headers),
             "body": read_body(data, response.headers, strict=False),
-            "url": config.url,
+            "url": address,
         }
 
 
@@ -153,7 +172,8 @@ class HttpListen(Actor):
     With `raw`, a request also has `raw.body`, its bytes in base64, and `raw.query`, the text after the `?`. Use them to check the
     signature of a webhook, or to read all values of a repeated parameter: `query` has only the last.
 
-    There is no TLS and no login, and there are at most 256 connections. Put a reverse proxy before it on a public network.
+    With `certificate` and `key`, two PEM files within `Effects.secrets`, it speaks HTTPS. They are read again when they change.
+    There is no login, and there are at most 256 connections. Put a reverse proxy before it on a public network.
     """
 
     request = Out[Any](port_type("request", "object"))
@@ -164,6 +184,11 @@ class HttpListen(Actor):
     def check_effects(self) -> None:
         """Refuse to start if the address is not allowed."""
         (self.effects or Effects()).check_listen(self.config.listen)
+        self._tls_files()
+
+    def _tls_files(self) -> list[Path]:
+        paths = (self.config.certificate, self.config.key)
+        return [(self.effects or Effects()).check_secret(path) for path in paths if path is not None]
 
     def start(self, tick: Tick[None]) -> None:
         """Begin to listen."""
@@ -175,6 +200,7 @@ class HttpListen(Actor):
                 self.config,
                 _exchanges(self),
                 lambda request: sender.try_send(request, key=request["id"]),
+                Certificate(self._tls_files, tick.problems) if self.config.key else None,
             )
         except (OSError, ValueError) as error:
             raise WiringError(

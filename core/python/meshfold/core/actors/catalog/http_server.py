@@ -20,6 +20,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import msgspec
 from meshfold.core.actors.catalog.bodies import read_body, read_headers
+from meshfold.core.actors.catalog.certificate import Certificate
 from meshfold.core.actors.catalog.entry import Seconds, Size
 from meshfold.core.actors.effects import split_address
 from meshfold.core.errors import EncodeError, MeshfoldError
@@ -47,8 +48,12 @@ class Listening(msgspec.Struct):
     bytes_max: Size = 1 << 20
     timeout: Seconds = 30.0
     raw: bool = False
+    certificate: str | None = None
+    key: str | None = None
 
     def __post_init__(self) -> None:
+        if bool(self.certificate) != bool(self.key):
+            raise ValueError("TLS needs both certificate and key")
         split_address(self.listen)
 
 
@@ -97,7 +102,9 @@ class Server(socketserver.ThreadingTCPServer):
         config: Listening,
         exchanges: Exchanges,
         send: Callable[[dict[str, Any]], None],
+        certificate: Certificate | None,
     ) -> None:
+        self._certificate = certificate
         self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         super().__init__(address, _Handler)
         self.config = config
@@ -112,11 +119,20 @@ class Server(socketserver.ThreadingTCPServer):
             target=self.serve_forever, args=(_LOOK_S,), name="meshfold http", daemon=True
         ).start()
 
+    def get_request(self) -> tuple[socket.socket, Any]:
+        """Accept a connection. Its own thread does the handshake of TLS, with its first read."""
+        connection, address = super().get_request()
+        if self._certificate is not None:
+            context = self._certificate.context()
+            connection = context.wrap_socket(connection, server_side=True, do_handshake_on_connect=False)
+        return connection, address
+
     def verify_request(self, request: Any, client_address: Any) -> bool:
         """Admit a connection if there is room."""
         if len(self.deadlines) >= _CONNECTIONS_MAX:
             with contextlib.suppress(OSError):
-                request.send(_BUSY)
+                if self._certificate is None:
+                    request.send(_BUSY)
             return False
         self.deadlines[request] = time.monotonic() + max(self.config.timeout, _LINGER_S)
         return True
