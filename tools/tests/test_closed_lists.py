@@ -75,7 +75,8 @@ def test_each_reason_is_given_and_a_test_expects_it(kind: str) -> None:
     tests = {path: text.replace('problems.get("relay"', "") for path, text in tests.items()}
     # Nor is the machine "relay" of the simulation.
     tests = {
-        path: text.replace('"relay"', "") if "testing" in path.parts else text for path, text in tests.items()
+        path: text.replace('"relay"', "") if "testing" in path.parts or "SimulatedMesh" in text else text
+        for path, text in tests.items()
     }
     missing = []
     for reason in reasons(kind):

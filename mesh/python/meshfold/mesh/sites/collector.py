@@ -16,19 +16,23 @@ from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
+from meshfold.mesh.protocol.store import Following
 from meshfold.mesh.protocol.vouchers import Vouch
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.sites.messages import encode, events_of
 from meshfold.mesh.sites.mirror import unwrap
 from meshfold.mesh.sites.vouchers import Vouchers
 from meshfold.mesh.store import Position
+from meshfold.mesh.store.entry_reader import StreamMessage
 from meshfold.mesh.store.frames import StoredFrame, StoredFrames
 from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.missing import MissingEvents
 from meshfold.mesh.store.numbering import Numbering
+from meshfold.mesh.store.position import Passed
 from meshfold.security import Header
 from meshfold.security.epochs import unpack_vector
 
-__all__ = ("Collector",)
+__all__ = ("Collector", "first_place")
 
 #: Frames are collected up to this size.
 PARCEL_BYTES: Final = 64 * 1024
@@ -40,7 +44,18 @@ class _Place(msgspec.Struct, array_like=True):
     store: Position = msgspec.field(default_factory=Position)
     frames: Position = msgspec.field(default_factory=Position)
     events: Position = msgspec.field(default_factory=Position)
+    #: events in gaps between the numbers of a run, but for those that `store` has counted as expired
     skipped: int = 0
+    #: the expired events that no gap can show any more
+    claimed: int = 0
+
+
+def first_place(route: Route[Any], *, is_new: bool) -> bytes:
+    """Return the place of a new lane.
+
+    :param is_new: whether the route is newer than the link, so that all its events that have expired count as skipped
+    """
+    return encode(_Place(Position(passed={route.address: Passed("", 0, 0)} if is_new else {})))
 
 
 class Collector:
@@ -71,7 +86,9 @@ class Collector:
         self._refusals = refusals
         self.entries = log.entries([route], position)
         self._numbering = Numbering(position, refusals.reject)
-        self._frames = StoredFrames(self.entries, [route], self._numbering, refusals.reject)
+        self._missing = MissingEvents(position, [route])
+        self._following: Following | None = None
+        self._frames = StoredFrames(self.entries, [route], self._numbering, refusals.reject, self._count)
         self._log = log
         self._route = route
         self._recipient = recipient
@@ -88,8 +105,13 @@ class Collector:
 
     @property
     def skipped(self) -> int:
-        """Events that are missing between the collected ones."""
-        return self._place.skipped
+        """Events that were published, and will never be collected: they have expired in the store, or it has lost them."""
+        return min(2**60, self._place.skipped + self._place.store.missed)
+
+    async def unread(self) -> int:
+        """Return how many events are stored behind the collected ones. Raises as `VoterClient.ask`."""
+        state = await self._log.state(self._route)
+        return 0 if state is None else self._place.store.behind(self._route, state) or 0
 
     @property
     def caught_up(self) -> bool:
@@ -99,6 +121,19 @@ class Collector:
     async def aclose(self) -> None:
         """Stop reading. Idempotent."""
         await self.entries.close()
+
+    def _count(self, route: Route[Any], entry: StreamMessage, events: int) -> None:
+        self._learn_from_consumer()
+        self._missing.count(route, entry, events)
+
+    def _learn_from_consumer(self) -> None:
+        """The answer that creates a consumer says what has expired before its first entry. That finds whole runs, too."""
+        following = self.entries.following
+        if following is not self._following and self.entries.is_open:
+            self._following = following
+            self._missing.begin(following)
+            if self._frames.caught_up:
+                self._missing.reach(self._route)
 
     async def _take(self, stored: StoredFrame) -> None:
         entry, route, frame = stored
@@ -138,6 +173,7 @@ class Collector:
         Raises as `Follower.next` and `Vouchers.write`.
         """
         await self._frames.poll(self._take)
+        self._learn_from_consumer()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(linger_s) as linger:
                 while self._found and self._found_bytes < PARCEL_BYTES and not linger.expired():
@@ -166,6 +202,8 @@ class Collector:
                 continue
             if self._is_new(header, self._vouchers.check(voucher).fingerprint):
                 new.append((voucher, frame))
+        if new and self.caught_up:
+            self._place.claimed = self._place.store.missed
         return new
 
     def _is_new(self, header: Header, site: str) -> bool:
@@ -185,6 +223,9 @@ class Collector:
                 place.skipped = max(0, place.skipped - count)
             elif events.ranges and not follows:
                 below = events.ranges[0][0] - header.first_seq - count
-                place.skipped = min(2**60, place.skipped + max(0, below, header.first_seq - events.last - 1))
+                gap = max(0, below, header.first_seq - events.last - 1)
+                expired = min(gap, place.store.missed - place.claimed)
+                place.claimed += expired
+                place.skipped = min(2**60, place.skipped + gap - expired)
             events.add(header.first_seq, header.first_seq + count - 1)
         return True

@@ -9,13 +9,14 @@ from itertools import groupby
 from typing import Any, Final
 
 from meshfold.core import Route
-from meshfold.core.concurrency.tasks import all_of
+from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.member.enrolment.link_grants import selects
 from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites.chunk_runs import fill_parcels
-from meshfold.mesh.sites.collector import Collector
+from meshfold.mesh.sites.collector import Collector, first_place
 from meshfold.mesh.sites.folder import LinkSettings
 from meshfold.mesh.sites.journal import LinkJournal
 from meshfold.mesh.sites.lane import Lane
@@ -33,6 +34,10 @@ __all__ = ("LaneExporter",)
 ACKNOWLEDGE_ATTEMPTS: Final = 5
 #: Intervals of lag beyond which a `latest` route that is sent newest first waits in the store.
 STALE_INTERVALS: Final = 10
+#: A full lane takes events again when its backlog is below this part of its space.
+REFILL_SHARE: Final = 0.9
+#: Intervals between two counts of the events that wait for that.
+UNREAD_INTERVALS: Final = 30
 
 
 class LaneExporter:
@@ -59,6 +64,7 @@ class LaneExporter:
         self._route = route
         self._settings = settings
         self._rules = settings.rules
+        lane.place = lane.place or first_place(route, is_new=selects(journal.totals.listed, route.address))
 
     def _waits_in_store(self) -> bool:
         """Whether new values are left in the store, where snapshots replace them by newer ones."""
@@ -81,22 +87,60 @@ class LaneExporter:
         peer = settings.their_voters, settings.theirs.fingerprint
         if self._waits_in_store():
             return
-        async with contextlib.aclosing(self._collector(self._route, lane.place, *peer)) as collector:
-            while not (collector.caught_up and self._waits_in_store()):
-                if (
-                    lane.head.size_bytes - max(lane.floor.size_bytes, lane.theirs.size_bytes)
-                    >= rules.keep_bytes
-                ):
-                    await asyncio.sleep(rules.interval_s)
-                elif collected := await collector.collect(rules.interval_s / 4, latest=lane.latest):
-                    for voucher, group in groupby(collected, lambda pair: pair[0]):
-                        self._append(voucher, [frame for _, frame in group])
-                    # A snapshot has the effect of the events that `latest` removes.
-                    lane.place = collector.place
-                    lane.skipped = 0 if lane.latest else collector.skipped
-                    working()
-                elif collector.caught_up:
-                    working()
+        while True:
+            # A new collector learns what has expired while the lane was full.
+            async with contextlib.aclosing(self._collector(self._route, lane.place, *peer)) as collector:
+                await self._wait_for_room(collector, working)
+                while self._backlog_bytes() < rules.keep_bytes:
+                    if collector.caught_up and self._waits_in_store():
+                        return
+                    await self._collect(collector, working)
+
+    def _backlog_bytes(self) -> int:
+        lane = self._lane
+        return lane.head.size_bytes - max(lane.floor.size_bytes, lane.theirs.size_bytes)
+
+    async def _wait_for_room(self, collector: Collector, working: Callable[[], None]) -> None:
+        """Return when the lane has room. Until then, count what waits in the store."""
+        rules = self._rules
+
+        def has_room() -> bool:
+            return self._backlog_bytes() < REFILL_SHARE * rules.keep_bytes
+
+        while not has_room():
+            self._lane.unread = await collector.unread()
+            working()
+            await self._until(has_room, UNREAD_INTERVALS * rules.interval_s)
+
+    async def _until(self, condition: Callable[[], bool], timeout_s: float | None = None) -> None:
+        """Return when a condition holds after a commit of the journal, or when the time is over."""
+        holds = asyncio.Event()
+
+        def check() -> None:
+            if condition():
+                holds.set()
+
+        check()
+        self._journal.watchers.append(check)
+        try:
+            await wait_for_event(holds, timeout_s)
+        finally:
+            self._journal.watchers.remove(check)
+
+    async def _collect(self, collector: Collector, working: Callable[[], None]) -> None:
+        lane = self._lane
+        collected = await collector.collect(self._rules.interval_s / 4, latest=lane.latest)
+        events = lane.head.events
+        for voucher, group in groupby(collected, lambda pair: pair[0]):
+            self._append(voucher, [frame for _, frame in group])
+        # A snapshot has the effect of the events that `latest` removes.
+        skipped = 0 if lane.latest else collector.skipped
+        if collected or skipped != lane.skipped:
+            lane.place = collector.place
+            lane.skipped = skipped
+        lane.unread = 0 if collector.caught_up else max(0, lane.unread - (lane.head.events - events))
+        if collected or collector.caught_up:
+            working()
 
     def _append(self, voucher: bytes, frames: list[bytes]) -> None:
         lane = self._lane
@@ -116,7 +160,9 @@ class LaneExporter:
         lane = self._lane
         attempts = 0
         while True:
-            await asyncio.sleep(self._rules.interval_s / 4)
+            if attempts:
+                await asyncio.sleep(self._rules.interval_s / 4)
+            await self._until(lambda: lane.done < lane.theirs.parcels)
             first = max(lane.done, lane.floor.parcels)
             last = min(lane.theirs.parcels, first + IN_FLIGHT_MAX)
             calls = (
@@ -137,6 +183,7 @@ class LaneExporter:
                 attempts = (attempts + 1) % ACKNOWLEDGE_ATTEMPTS
             if not attempts:
                 lane.done = max(lane.done, last)
+                await asyncio.sleep(0)
 
     def _newest(self, numbers: range) -> list[Header]:
         """Return the last batch and the last part of a snapshot of each incarnation in these parcels."""

@@ -10,12 +10,14 @@ from collections.abc import Callable
 from typing import Final
 
 from meshfold.core import Route
+from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.protocol.store import Checked, Declared
 from meshfold.mesh.sites.journal import LinkJournal
 from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.mirror import wrap
+from meshfold.mesh.sites.mirror_space import MirrorSpace
 from meshfold.mesh.sites.rules import Rules
 from meshfold.mesh.store import DurableLog, Origin, Retention, Sections
 from meshfold.mesh.store.entry import EntryHeader, fill_entries, pack
@@ -25,10 +27,12 @@ __all__ = ("LaneImporter",)
 #: Entries that are tracked until the voters have counted them. Of further ones, only the last of each connection to the broker is:
 #: a broker loses the end of its stream.
 ENTRIES_MAX: Final = 256
+#: Seconds that the voters have to say how full a mirror is.
+ASK_S: Final = 1.0
 
 
 class LaneImporter:
-    """One lane that enters. Each parcel is one batch of its mirror.
+    """One lane that enters. Each batch of its mirror has one or more parcels.
 
     :param fingerprint: see `Mirrored`
     """
@@ -50,6 +54,7 @@ class LaneImporter:
         self._fingerprint = fingerprint
         #: set it when the lane has new parcels
         self.wake = asyncio.Event()
+        self._space = MirrorSpace(journal, lane, rules)
         self._declared = False
         #: outages of the connection to the broker before the last entry
         self._outages = -1
@@ -107,17 +112,20 @@ class LaneImporter:
         origin = Origin.logical(b"link", os.urandom(8))
         numbers = itertools.count(1)
         while self._declared:
+            if self._space.ask_in_s() == 0:
+                self._space.take(await self._log.proofs.state(self.mirror.address, ASK_S))
             number = journal.unstored(lane)
             chain = lane.id
             if number is None:
                 working()
                 self.wake.clear()
-                await self.wake.wait()
+                await wait_for_event(self.wake, self._space.ask_in_s())
                 continue
+            parcels, parcel = journal.joined(lane, number)
             try:
                 batch = wrap(
                     next(numbers),
-                    journal.parcel(lane, number),
+                    parcel,
                     self._fingerprint,
                     payloads=payloads,
                     after_gap=bool(lane.gaps) and number == lane.done + 1,
@@ -126,8 +134,8 @@ class LaneImporter:
                 journal.totals.reject(error.reason)
             else:
                 await self._append(batch, origin, declared)
-            if chain == lane.id:
-                journal.stored(lane, number)
+            for stored in parcels if chain == lane.id else ():
+                journal.stored(lane, stored)
             working()
 
     async def _append(self, batch: Sections, origin: Origin, declared: Declared) -> None:
@@ -135,6 +143,7 @@ class LaneImporter:
         stamp = await log.wait_for_stamp(self.mirror)
         for frames in fill_entries(log.seal(self.mirror, batch, stamp, EntryHeader(0, origin))):
             seq = await log.store_patiently(self.mirror, frames, declared)
+            self._space.stored(sum(map(len, frames)))
             self._track(seq, hashlib.sha256(pack(frames)).digest())
 
     def _track(self, seq: int, digest: bytes) -> None:

@@ -12,12 +12,15 @@ from typing import Final
 
 import msgspec
 
+from meshfold.core.errors import FrameRejected
 from meshfold.core.formats import Format
 from meshfold.mesh.sites.chunk_runs import RUN_MAX
 from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.messages import Begun, Mark, Parcel, encode
 from meshfold.mesh.sites.rules import Budget
+from meshfold.mesh.store.entry import unpack
 from meshfold.mesh.store.sqlite import connect, typed_errors
+from meshfold.security import Header
 
 __all__ = ("LANES_MAX", "LinkJournal", "LinkTotals", "open_journal")
 
@@ -27,6 +30,8 @@ LANES_MAX: Final = 256
 PRUNED_MAX: Final = 1024
 #: The journal's clock is saved with each change, and otherwise after this time.
 CLOCK_SAVED_MS: Final = 600 * 1000
+#: Bytes of frames that `joined` puts into one parcel.
+JOINED_BYTES_MAX: Final = 32 * 1024
 _SETUP: Final = """
 CREATE TABLE IF NOT EXISTS lanes (key INTEGER PRIMARY KEY, state BLOB);
 CREATE TABLE IF NOT EXISTS parcels (lane INT, number INT, at_ms INT, mark BLOB, parcel BLOB, PRIMARY KEY (lane, number));
@@ -63,6 +68,8 @@ class LinkTotals(msgspec.Struct):
     #: by subject: those of this end, and those that the other one has told
     problems: dict[str, str] = {}
     their_problems: dict[str, str] = {}
+    #: the patterns whose routes all had a lane once. A route of them that has none yet is newer than the link
+    listed: tuple[str, ...] = ()
     #: the journal's clock and the wall clock, when it was last saved
     clock_ms: int = 0
     saved_ms: int = 0
@@ -70,6 +77,15 @@ class LinkTotals(msgspec.Struct):
     def reject(self, reason: str) -> None:
         """Count a refused message."""
         self.rejected[reason] = self.rejected.get(reason, 0) + 1
+
+
+def _is_well_formed(parcel: Parcel) -> bool:
+    try:
+        for frame in unpack(parcel.frames):
+            Header.parse(frame)
+    except FrameRejected:
+        return False
+    return True
 
 
 class LinkJournal:
@@ -91,6 +107,8 @@ class LinkJournal:
         self.totals = msgspec.msgpack.decode(self._saved[0], type=LinkTotals)
         self._clock: Callable[[], int] | None = None
         self._committed_changes = db.total_changes
+        #: each is called after a commit that has changed something
+        self.watchers: list[Callable[[], None]] = []
 
     def run_clock(self, mono_ms: Callable[[], int]) -> None:
         """Let the journal's clock go on with a monotonic one."""
@@ -227,6 +245,25 @@ class LinkJournal:
             return int(row[0])
         return lane.done + 1 if lane.done < lane.head.parcels else None
 
+    def joined(self, lane: Lane, first: int) -> tuple[range, Parcel]:
+        """Return a parcel from `unstored`, joined with those that can share its batch in the mirror, and their numbers.
+
+        A voucher is several times a small frame, so a backlog would otherwise take much more space there than here.
+        """
+        parcels = [self.parcel(lane, first)]
+        size_bytes = len(parcels[0].frames)
+        is_next = first == lane.done + 1 and _is_well_formed(parcels[0])
+        for number in range(first + 1, lane.head.parcels + 1) if is_next else ():
+            parcel = self.parcel(lane, number)
+            size_bytes += len(parcel.frames)
+            fits = size_bytes <= JOINED_BYTES_MAX and parcel.voucher == parcels[0].voucher
+            if not fits or self._has_overtaken(lane, number) or not _is_well_formed(parcel):
+                break
+            parcels.append(parcel)
+        events = sum(parcel.events for parcel in parcels)
+        frames = b"".join(parcel.frames for parcel in parcels)
+        return range(first, first + len(parcels)), Parcel(events, parcels[0].voucher, frames)
+
     def stored(self, lane: Lane, number: int) -> None:
         """Note that a parcel is in the mesh's store."""
         self._db.execute("UPDATE overtaking SET stored = 1 WHERE lane = ? AND number = ?", (lane.key, number))
@@ -292,6 +329,8 @@ class LinkJournal:
         self._save("INSERT OR REPLACE INTO totals VALUES (?, ?)", 0, encode(totals))
         self._db.commit()
         self._committed_changes = self._db.total_changes
+        for watcher in self.watchers if has_changed else ():
+            watcher()
 
     def _save(self, query: str, key: int, state: bytes) -> None:
         if self._saved.get(key) != state:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import msgspec
 
 from meshfold.mesh.sites.chunk_runs import OpenRun
-from meshfold.mesh.sites.messages import Begun, Held, Mark, Parcel
+from meshfold.mesh.sites.messages import Begun, Held, Mark, Parcel, Shortened
 from meshfold.mesh.store.position import Seen
 
 __all__ = ("EarlyParcels", "Gap", "Lane", "Statement")
@@ -89,7 +89,7 @@ class Lane(msgspec.Struct):
     skipped: int = 0
     #: events in the sender's store that wait for room in the lane
     unread: int = 0
-    #: what the receiving mesh has stored. The receiver keeps only `kept_s` here
+    #: what the receiving mesh has stored. The receiver keeps only `shortened` here
     held: Held = Held()
     #: why the receiver takes nothing
     refused: str = ""
@@ -98,6 +98,15 @@ class Lane(msgspec.Struct):
     def theirs(self) -> Mark:
         """The head of the other end, by its last statement."""
         return self.statement.head
+
+    @property
+    def shortened(self) -> Shortened | None:
+        """See `Held`."""
+        return self.held.shortened
+
+    @shortened.setter
+    def shortened(self, shortened: Shortened | None) -> None:
+        self.held = msgspec.structs.replace(self.held, shortened=shortened)
 
     @property
     def backlog(self) -> int:

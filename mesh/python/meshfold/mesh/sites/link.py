@@ -289,6 +289,7 @@ class _Link:
             if covered(rules.metadata_first, text):
                 self._export(route, METADATA, latest=latest)
             self._export(route, "", latest=latest)
+        self._journal.totals.listed = rules.routes
         working()
 
     def _export(self, route: Route[Any], suffix: str, *, latest: bool) -> None:

@@ -43,6 +43,7 @@ __all__ = (
     "Parcel",
     "ParcelPiece",
     "Problems",
+    "Shortened",
     "Signed",
     "SiteAnswer",
     "decode_messages",
@@ -201,14 +202,21 @@ class ParcelPiece(msgspec.Struct, frozen=True, array_like=True, tag=3):
     data: bytes
 
 
+class Shortened(NamedTuple):
+    """The space of a mirror allows less than the link's `keep`."""
+
+    #: how long events stay there, and how many are gone
+    kept_s: Number
+    removed: Number
+
+
 class Held(msgspec.Struct, frozen=True, array_like=True):
     """What readers at the receiving site can get of a lane."""
 
     #: the parcels that were stored there, and their events, as in a `Mark`
     parcels: Number = 0
     events: Number = 0
-    #: how long events stay there, if the space allows less than the link's `keep`
-    kept_s: Number | None = None
+    shortened: Shortened | None = None
 
 
 class Holding(msgspec.Struct, frozen=True, array_like=True, tag=4):

@@ -110,14 +110,14 @@ class LaneReceiver:
 
     def _held(self, lane: Lane) -> Held:
         stored = self._journal.stored_mark(lane)
-        return Held(stored.parcels, stored.events, lane.held.kept_s)
+        return Held(stored.parcels, stored.events, lane.shortened)
 
     def _untold(self) -> Iterator[Lane]:
         for route, (told, _) in self._told.items():
             lane = self._journal.incoming[route]
-            if told is None or (told.parcels, told.kept_s) != (
+            if told is None or (told.parcels, told.shortened) != (
                 max(lane.done, lane.floor.parcels),
-                lane.held.kept_s,
+                lane.shortened,
             ):
                 yield lane
 

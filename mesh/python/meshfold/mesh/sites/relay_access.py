@@ -29,10 +29,10 @@ def check_relay(text: str) -> tuple[str, ...]:
     """
     if "@" in text:
         fix = f"use {PREFIX}USER and {PREFIX}PASSWORD"
-        raise ConfigError("credentials inside a URL are refused: others see it", fix=fix, item="relay")
+        raise ConfigError("credentials inside a URL are refused: others see it", fix=fix, item="url")
     urls = tuple(check_url(part.strip(), SCHEMES + WEBSOCKET_SCHEMES) for part in text.split(","))
     if len({urlsplit(url).scheme in WEBSOCKET_SCHEMES for url in urls}) > 1:
-        raise ConfigError("either all URLs of a relay are WebSocket URLs, or none", item="relay")
+        raise ConfigError("either all URLs of a relay are WebSocket URLs, or none", item="url")
     return urls
 
 

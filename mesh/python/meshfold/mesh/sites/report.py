@@ -15,7 +15,7 @@ from meshfold.mesh.protocol.link_report import LaneRow, LinkReport, LinkState, S
 from meshfold.mesh.protocol.site_names import METADATA, address_of, mirror_of
 from meshfold.mesh.sites.endpoint import BUDGET
 from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
-from meshfold.mesh.sites.journal import LinkJournal, open_journal
+from meshfold.mesh.sites.journal import LinkJournal, LinkTotals, open_journal
 from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.liveness import SILENT_INTERVALS
 from meshfold.mesh.sites.messages import LaneReceipt, Mark, Offer, Parcel, decode_statement, events_of
@@ -27,6 +27,8 @@ __all__ = ("LaneVerdict", "LinkVerdict", "describe", "status", "verify")
 
 #: Ranges of differing events that are listed for one route.
 RANGES_MAX: Final = 100
+
+Result = Literal["equal", "behind", "shortened", "gaps", "differs"]
 
 
 class Digest(Record, frozen=True):
@@ -65,7 +67,10 @@ class LaneVerdict(Record, frozen=True, kw_only=True):
     route: str
     metadata: bool
     direction: Literal["in", "out"]
-    result: Literal["equal", "behind", "gaps", "differs"]
+    result: Result
+    #: the events that were published at the sending site, and those that could be read at the receiving one until `keep` ends
+    published: int
+    readable: int
     ours: Digest
     theirs: SignedDigest
     missed: int
@@ -74,11 +79,13 @@ class LaneVerdict(Record, frozen=True, kw_only=True):
 
 
 class LinkVerdict(Record, frozen=True):
-    """What `meshfold link verify` shows for one link. It is `equal` if it has routes, and all of them are."""
+    """What `meshfold link verify` shows for one link. It is `equal` if it has routes, all of them are, and there is no doubt."""
 
     site: str
     equal: bool
     routes: list[LaneVerdict]
+    #: why there may be events that the link does not know of
+    doubts: list[str]
 
 
 def status(folder: LinkFolder) -> LinkReport:
@@ -157,21 +164,39 @@ def _progress(site: str, journal: LinkJournal, lane: Lane) -> LaneRow:
         direction="out" if lane.outgoing else "in",
         mirror=None if lane.outgoing else mirror_of(Address.parse(address_of(lane.route)), site).text,
         delivered=clamp(max(0, reached.events + lane.early.events - _missed(lane))),
-        backlog=clamp(max(0, goal.events - reached.events - lane.early.events)),
+        backlog=clamp(max(0, goal.events - reached.events - lane.early.events) + lane.unread),
         backlog_bytes=clamp(max(0, goal.size_bytes - reached.size_bytes)),
         lag_s=clamp(max(0, journal.lag_ms(lane))) / 1000,
         missed=clamp(_missed(lane)),
         skipped=clamp(lane.skipped),
+        kept_s=None if lane.shortened is None else clamp(lane.shortened.kept_s),
         refused=lane.refused,
     )
 
 
 def verify(folder: LinkFolder) -> LinkVerdict:
-    """Hash the journal's frames again, and compare them with the last statements that the other site signed. Raises as `status`."""
+    """Compare what was published with what the receiving site has stored. Raises as `status`.
+
+    The journal's frames are hashed again, and compared with the last statements that the other site signed.
+    """
     settings = folder.read()
     with open_journal(folder.journal) as journal:
         routes = [_compare(settings, journal, lane) for lane in journal.lanes]
-    return LinkVerdict(folder.site, {row.result for row in routes} == {"equal"}, routes)
+        doubts = _doubts(journal.totals, runs=folder.is_running())
+    return LinkVerdict(
+        folder.site, {row.result for row in routes} == {"equal"} and not doubts, routes, doubts
+    )
+
+
+def _doubts(totals: LinkTotals, *, runs: bool) -> list[str]:
+    if not runs:
+        return ["this end does not run"]
+    doubts = ["the other end does not answer"] if totals.away else []
+    doubts += ["the other end has a backlog"] if totals.sender_behind else []
+    doubts += [f"{subject}: {text}" for subject, text in totals.problems.items()]
+    return doubts + [
+        f"the other end says, {subject}: {text}" for subject, text in totals.their_problems.items()
+    ]
 
 
 def _signed(settings: LinkSettings, statement: bytes) -> Offer | LaneReceipt | None:
@@ -203,17 +228,33 @@ def _compare(settings: LinkSettings, journal: LinkJournal, lane: Lane) -> LaneVe
         for gap in lane.gaps
         if isinstance(offer := _signed(settings, gap.offer), Offer)
     ]
+    stored = lane.held if lane.outgoing else journal.stored_mark(lane)
+    sent = mark if lane.outgoing else max(theirs, mark, key=lambda head: head.parcels)
+    removed = 0 if lane.shortened is None else lane.shortened.removed
+    has_all = theirs == mark and stored.parcels >= mark.parcels and not lane.unread
     return LaneVerdict(
         route=Address.parse(address_of(lane.route)).short,
         metadata=lane.route.endswith(METADATA),
         direction="out" if lane.outgoing else "in",
-        result="differs" if differs else "gaps" if missed else "equal" if theirs == mark else "behind",
+        result=_result(differs=differs, gaps=missed > 0, shortened=removed > 0, behind=not has_all),
+        published=sent.events + lane.skipped + lane.unread,
+        readable=max(0, stored.events - lane.missed - removed),
         ours=Digest(mark.events, mark.digest.hex()),
         theirs=SignedDigest(theirs.events, theirs.digest.hex(), lane.statement.at_ms),
         missed=missed,
         gaps=gaps,
         events=events,
     )
+
+
+def _result(*, differs: bool, gaps: bool, shortened: bool, behind: bool) -> Result:
+    if differs:
+        return "differs"
+    if gaps:
+        return "gaps"
+    if shortened:
+        return "shortened"
+    return "behind" if behind else "equal"
 
 
 def _list_events(ranges: list[EventRange], parcel: Parcel, why: str) -> None:

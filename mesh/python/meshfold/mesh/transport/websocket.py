@@ -95,3 +95,7 @@ class WebSocket(WebSocketTransport):
     async def wait_closed(self) -> None:
         """Close at once. Bytes that were not sent are lost."""
         await self._session.close()
+        if self._ws is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(0):
+                    await self._ws.close()

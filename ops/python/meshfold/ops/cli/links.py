@@ -309,6 +309,7 @@ def _status_lines(document: dict[str, list[LinkReport]]) -> list[str]:
         lines += [
             f"  {row.direction:<3} {_lane(row)}: {row.delivered:,} delivered, {row.backlog:,} backlog,"
             f" {row.missed + row.skipped:,} missed, lag {row.lag_s:.1f} s"
+            + (f"; the space keeps events for only {row.kept_s:,} s" if row.kept_s is not None else "")
             + (f"; {row.refused}" if row.refused else "")
             for row in link.routes
         ]
@@ -339,12 +340,14 @@ def _verify_lines(document: dict[str, list[LinkVerdict]]) -> list[str]:
     for link in document["links"]:
         if not link.routes:
             lines.append(f"{link.site}: no route was carried yet")
+        lines += [f"{link.site}: not certain, because {doubt}" for doubt in link.doubts]
         for row in link.routes:
             ours = row.ours
             theirs = row.theirs
             when = f"as of {utc(theirs.received_ms)}" if theirs.received_ms else "no statement yet"
             lines += [
                 f"{link.site} {row.direction} {_lane(row)}: {row.result}",
+                f"  {row.published:,} published, {row.readable:,} readable",
                 f"  here  {ours.digest[:16]} {ours.events:,} events, {row.missed:,} missed",
                 f"  there {theirs.digest[:16]} {theirs.events:,} events, {when}",
             ]

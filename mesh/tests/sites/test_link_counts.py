@@ -1,0 +1,157 @@
+"""Both ends of a link count what does not cross, and `verify` compares what was published with what can be read."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+from meshfold.core import Route, Schema, route
+from meshfold.testing import SimulatedMesh
+from storing import COUNTS, collect, store, values
+
+PICTURES = route("edge", "gate", "picture", schema=Schema.bytes())
+SMALL = "--keep-bytes 1MiB"
+
+
+async def linked(mesh: SimulatedMesh, options: str = "") -> SimulatedMesh:
+    centre = await mesh.add_site("centre")
+    await mesh.start("edge")
+    await mesh.link(centre, routes=["edge/>"], options=options)
+    await mesh.advance(10)
+    return centre
+
+
+def end_of(mesh: SimulatedMesh) -> str:
+    return "link-centre"
+
+
+async def run_producer(mesh: SimulatedMesh, items: Iterable[Any], keep: str, r: Route[Any] = COUNTS) -> None:
+    edge = await mesh.restart("edge")
+    bridge = edge.share(r, contract="at_least_once", keep=keep)
+    for item in items:
+        await store(edge, bridge, [item])
+
+
+async def verdict_of(mesh: SimulatedMesh) -> tuple[int, str, int, int]:
+    result = await mesh.command("link verify --json", check=False)
+    ((row,),) = (link["routes"] for link in result.json["links"])
+    return result.code, row["result"], row["published"], row["readable"]
+
+
+async def row_of(mesh: SimulatedMesh) -> Any:
+    ((row,),) = (link["routes"] for link in (await mesh.command("link ls --json")).json["links"])
+    return row
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(0, 1), *(pytest.param(*case, marks=pytest.mark.soak) for case in ((2, 1), (2, 0), (0, 0)))],
+)
+async def test_whole_runs_that_expire_before_the_link_sees_them_are_counted_at_both_ends(
+    simulated_mesh: SimulatedMesh, before: int, after: int
+) -> None:
+    mesh = simulated_mesh
+    centre = await linked(mesh)
+    if before:
+        await run_producer(mesh, range(before), "1m")
+        await mesh.advance(10)
+        assert await verdict_of(mesh) == await verdict_of(centre) == (0, "equal", before, before)
+    await mesh.stop(end_of(mesh))
+    assert (await mesh.command("link verify", check=False)).code == 1
+    await run_producer(mesh, range(3), "1m")
+    await mesh.advance(120)
+    await run_producer(mesh, range(after), "1m")
+    await mesh.restart(end_of(mesh))
+    await mesh.advance(20)
+    expected = (1, "gaps", before + 3 + after, before + after)
+    assert await verdict_of(mesh) == await verdict_of(centre) == expected
+    assert (await row_of(centre))["skipped"] == 3
+
+
+@pytest.mark.soak
+async def test_events_that_expire_within_a_run_are_counted_once(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    centre = await linked(mesh)
+    edge = await mesh.restart("edge")
+    bridge = edge.share(COUNTS, contract="at_least_once", keep="1m")
+    await store(edge, bridge, [1])
+    await bridge.reached("replicated", 30)
+    await mesh.stop(end_of(mesh))
+    await store(edge, bridge, [2, 3])
+    await mesh.advance(120)
+    await store(edge, bridge, [4])
+    await mesh.restart(end_of(mesh))
+    await mesh.advance(20)
+    assert await verdict_of(mesh) == await verdict_of(centre) == (1, "gaps", 4, 2)
+
+
+@pytest.mark.slow
+async def test_what_had_expired_before_there_was_a_link_is_no_loss(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    edge = await mesh.start("edge")
+    bridge = edge.share(COUNTS, contract="at_least_once", keep="1m")
+    await store(edge, bridge, [1, 2])
+    await mesh.advance(120)
+    await mesh.link(await mesh.add_site("centre"), routes=["edge/>"])
+    await store(edge, bridge, [3])
+    await mesh.advance(20)
+    assert await verdict_of(mesh) == (0, "equal", 1, 1)
+
+
+@pytest.mark.soak
+async def test_events_that_wait_for_a_full_journal_are_backlog_and_are_counted_when_they_expire(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    centre = await linked(mesh, SMALL)
+    with mesh.cut("relay"):
+        await run_producer(mesh, (os.urandom(100_000) for _ in range(20)), "3m", PICTURES)
+        await mesh.advance(40)
+        assert (await row_of(mesh))["backlog"] == 20
+        await mesh.advance(240)
+    await mesh.advance(90)
+    for site in (mesh, centre):
+        row = await row_of(site)
+        assert (row["delivered"], row["skipped"], row["backlog"]) == (11, 9, 0)
+
+
+@pytest.mark.soak
+async def test_a_backlog_of_small_events_that_fits_the_journal_fits_the_mirror(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    centre = await linked(mesh, SMALL)
+    edge = await mesh.restart("edge")
+    bridge = edge.share(COUNTS, contract="at_least_once")
+    with mesh.cut("relay"):
+        for number in range(720):
+            await store(edge, bridge, [number])
+            await mesh.advance(0.3)
+    await bridge.reached("replicated", 60)
+    await mesh.advance(10)
+    reader = await centre.start("reader")
+    events = collect(reader)
+    reader.read(COUNTS, site=mesh.name, since="first")
+    await mesh.until(lambda: values(events) == list(range(720)))
+
+
+@pytest.mark.slow
+async def test_both_ends_show_the_shorter_time_that_the_space_allows(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    centre = await linked(mesh, SMALL)
+    edge = await mesh.restart("edge")
+    bridge = edge.share(PICTURES, contract="at_least_once")
+    for _ in range(30):
+        await store(edge, bridge, [os.urandom(100_000)])
+        await mesh.advance(3)
+    await mesh.advance(60)
+    reader = await centre.start("reader")
+    events = collect(reader, PICTURES)
+    reader.read(PICTURES, site=mesh.name, since="first")
+    await mesh.advance(5)
+    assert 0 < len(events) < 30
+    for site in (mesh, centre):
+        assert await verdict_of(site) == (1, "shortened", 30, len(events))
+        assert 3 * len(events) - 10 < (await row_of(site))["kept_s"] < 3 * len(events) + 25
