@@ -155,7 +155,6 @@ def chunk_cases(f: Frames) -> list[Case]:
         ("too many chunks", chunk(0, 129, digest, bytes(524_288), last=False)),
         ("the last one unsaid", chunk(0, 1, digest, whole, last=False)),
         ("a short chunk in the middle", chunk(0, 2, digest, whole, last=False)),
-        ("chunks of another whole", chunk(0, 1, bytes(32), whole, last=True)),
         ("metadata beyond the whole", chunk(0, 1, hashlib.sha256(beyond).digest(), beyond, last=True)),
         ("no place", f.edge.seal(meta=b"no place", kind=FrameKind.CHUNK).whole()),
     )

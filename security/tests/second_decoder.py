@@ -218,7 +218,7 @@ def chunk(head: dict[str, Any], place: bytes, part: bytes) -> dict[str, Any]:
     need(0 < len(part) <= 524_288 and (last or len(part) == 524_288), "chunk")
     if count > 1:
         return {"partial": True}
-    need(sha(part) == place[8:] and len(part) >= 4, "chunk")
+    need(len(part) >= 4, "chunk")
     size = 4 + int.from_bytes(part[:4], "big")
     need(size <= len(part), "chunk")
     return {

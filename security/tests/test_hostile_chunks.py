@@ -68,7 +68,22 @@ def test_a_large_event_comes_whole_in_any_order_and_once(mesh: Mesh) -> None:
     assert len(opener.chunks) == 0
     row.refuses(frames * 40, "replay")
     with pytest.raises(TooLarge):
-        cut(b"", bytes(CHUNK_BYTES * CHUNKS_MAX))
+        cut(b"", bytes(CHUNK_BYTES * CHUNKS_MAX), bytes(32))
+
+
+@pytest.mark.parametrize("meta_bytes", [0, 9, CHUNK_BYTES - 4, CHUNK_BYTES + 9])
+@pytest.mark.parametrize("payload_bytes", [0, 9, CHUNK_BYTES])
+def test_a_batch_is_cut_and_joined_wherever_its_metadata_ends(meta_bytes: int, payload_bytes: int) -> None:
+    batch = os.urandom(meta_bytes), os.urandom(payload_bytes)
+    reassembly = Reassembly()
+    *_, joined = (reassembly.add((b"", b"", b"", 1), part) for part in cut(*batch, bytes(32)))
+    assert joined == batch
+
+
+def test_the_chunks_of_two_batches_with_the_same_numbers_cannot_be_mixed(mesh: Mesh) -> None:
+    first, second = (sealed(mesh, b"", os.urandom(LARGE)) for _ in range(2))
+    assert mesh.hub.opener.open_events("d", SECRET, first[0]).partial
+    Row(mesh).refuses(second[1:], "chunk")
 
 
 def lies(mesh: Mesh, digest: bytes) -> Iterator[bytes]:
@@ -110,12 +125,12 @@ def test_a_chunk_that_does_not_fit_is_refused_and_the_whole_goes_on(mesh: Mesh) 
 
 
 @pytest.mark.covers("HW35")
-def test_a_whole_that_is_not_what_its_chunks_said_is_refused_and_gone(mesh: Mesh) -> None:
+def test_a_whole_that_is_shorter_than_its_metadata_is_refused_and_gone(mesh: Mesh) -> None:
     opener = mesh.hub.opener
     for number in range(VARIANTS):
         seq = 10 + number
         wrong = os.urandom(32)
-        raw = chunk(mesh, 0, 1, wrong, os.urandom(99), last=True, seq=seq)
+        raw = chunk(mesh, 0, 1, wrong, struct.pack(">I", 96 + number) + os.urandom(95), last=True, seq=seq)
         Row(mesh).refuses([raw], "chunk")
         assert len(opener.chunks) == 0
     long = struct.pack(">I", 1000) + b"metadata beyond the whole"

@@ -2,9 +2,9 @@
 
 A batch is split as `length of the metadata u32 | metadata | payload`. The payload section of each chunk contains a part of 512
 KiB; the last part may be shorter, and its frame has the flag LAST. The metadata section contains the position of the part: index
-u32 | number of chunks u32 | SHA-256 of the whole 32.
+u32 | number of chunks u32 | name of the batch 32.
 
-- A batch is returned only if its hash is correct.
+- The sender gives no two batches the same name. Each chunk is authenticated with its position, so the whole needs no hash.
 - The number and size of incomplete batches are limited, per sender and in total. The oldest are dropped first.
 - A refused chunk changes nothing.
 """
@@ -41,33 +41,31 @@ class Chunk(NamedTuple):
     last: bool
 
 
-def cut(meta: bytes, payload: bytes) -> list[Chunk]:
+def cut(meta: bytes, payload: bytes, name: bytes) -> list[Chunk]:
     """Split a batch into chunks, in order.
 
     :raises TooLarge: if the batch is larger than 64 MiB
     """
-    whole = struct.pack(">I", len(meta)) + meta + payload
-    count = -(-len(whole) // CHUNK_BYTES)
-    check_size("the payload", len(whole), CHUNKS_MAX * CHUNK_BYTES, "share it by reference", "payload")
-    digest = hashlib.sha256(whole).digest()
-    return [
-        Chunk(
-            _PLACE.pack(index, count, digest),
-            whole[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES],
-            index == count - 1,
-        )
-        for index in range(count)
-    ]
+    head = struct.pack(">I", len(meta)) + meta
+    size = len(head) + len(payload)
+    check_size("the payload", size, CHUNKS_MAX * CHUNK_BYTES, "share it by reference", "payload")
+    count = -(-size // CHUNK_BYTES)
+    chunks: list[Chunk] = []
+    for index, start in enumerate(range(0, size, CHUNK_BYTES)):
+        end = start + CHUNK_BYTES
+        part = head[start:end] + payload[max(0, start - len(head)) : max(0, end - len(head))]
+        chunks.append(Chunk(_PLACE.pack(index, count, name), part, index == count - 1))
+    return chunks
 
 
 class _Whole:
     """The chunks of a batch that have arrived."""
 
-    __slots__ = ("count", "digest", "parts", "size_bytes")
+    __slots__ = ("count", "name", "parts", "size_bytes")
 
-    def __init__(self, count: int, digest: bytes) -> None:
+    def __init__(self, count: int, name: bytes) -> None:
         self.count = count
-        self.digest = digest
+        self.name = name
         self.parts: dict[int, bytes] = {}
         self.size_bytes = 0
 
@@ -83,7 +81,7 @@ class Reassembly:
 
     def fingerprint(self) -> bytes:
         """Return a digest of the incomplete batches. Refused chunks do not change it."""
-        state = [(key, whole.count, whole.digest, sorted(whole.parts)) for key, whole in self._open.items()]
+        state = [(key, whole.count, whole.name, sorted(whole.parts)) for key, whole in self._open.items()]
         return hashlib.sha256(repr(state).encode()).digest()
 
     def __len__(self) -> int:
@@ -92,23 +90,23 @@ class Reassembly:
     def add(self, key: Key, chunk: Chunk) -> tuple[bytes, bytes] | None:
         """Add a chunk. Returns (metadata, payload) if the batch is complete, and None otherwise.
 
-        :raises FrameRejected: with reason `chunk`. Nothing has changed then, except that a complete batch with a wrong hash is
+        :raises FrameRejected: with reason `chunk`. Nothing has changed then, except that a complete batch with a wrong length of its metadata is
             dropped
         """
         if len(chunk.place) != _PLACE.size:
             raise FrameRejected("chunk", "the metadata of a chunk has a wrong length")
-        index, count, digest = _PLACE.unpack(chunk.place)
+        index, count, name = _PLACE.unpack(chunk.place)
         if not index < count <= CHUNKS_MAX or chunk.last != (index == count - 1):
             raise FrameRejected("chunk", f"chunk {index} of {count} cannot exist, or has a wrong LAST flag")
         if len(chunk.part) > CHUNK_BYTES or (len(chunk.part) != CHUNK_BYTES) > chunk.last or not chunk.part:
             raise FrameRejected("chunk", f"a chunk of {len(chunk.part)} bytes")
         whole = self._open.get(key)
-        if whole is not None and (whole.count, whole.digest) != (count, digest):
+        if whole is not None and (whole.count, whole.name) != (count, name):
             raise FrameRejected("chunk", "the chunk belongs to another batch")
         if whole is not None and index in whole.parts:
             raise FrameRejected("chunk", "the chunk has arrived before")
         if whole is None:
-            whole = self._begin(key, _Whole(count, digest))
+            whole = self._begin(key, _Whole(count, name))
         whole.parts[index] = chunk.part
         whole.size_bytes += len(chunk.part)
         self._size_bytes += len(chunk.part)
@@ -141,10 +139,11 @@ class Reassembly:
 
 
 def _opened(whole: _Whole) -> tuple[bytes, bytes]:
-    data = b"".join(whole.parts[index] for index in range(whole.count))
-    if hashlib.sha256(data).digest() != whole.digest or len(data) < 4:
-        raise FrameRejected("chunk", "the reassembled batch does not match its hash")
-    (size,) = struct.unpack_from(">I", data)
-    if size > len(data) - 4:
+    """Return the metadata and the payload. Each byte of the payload is copied once."""
+    parts = [memoryview(whole.parts[index]) for index in range(whole.count)]
+    head_bytes = 4 + int.from_bytes(parts[0][:4])
+    if head_bytes > whole.size_bytes:
         raise FrameRejected("chunk", "the metadata is longer than the batch")
-    return data[4 : 4 + size], data[4 + size :]
+    index, offset = divmod(head_bytes, CHUNK_BYTES)
+    head = b"".join([*parts[:index], *(part[:offset] for part in parts[index : index + 1])])
+    return head[4:], b"".join([*(part[offset:] for part in parts[index : index + 1]), *parts[index + 1 :]])

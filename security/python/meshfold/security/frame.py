@@ -12,6 +12,7 @@ __all__ = (
     "ADDRESS_TAG",
     "FIRST_SEQ",
     "HEADER_BYTES",
+    "HLC",
     "KEY_EPOCHS",
     "N_EVENTS",
     "SENDER",
@@ -39,6 +40,7 @@ SENDER_TAG: Final = slice(16, 24)
 #: the sender's tag and its incarnation
 SENDER: Final = slice(16, 32)
 FIRST_SEQ: Final = slice(32, 40)
+HLC: Final = slice(56, 64)
 KEY_EPOCHS: Final = slice(80, 94)
 _KINDS: Final = {int(kind): kind for kind in FrameKind}
 

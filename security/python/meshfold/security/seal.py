@@ -225,11 +225,14 @@ class Sealer(Guarded):
         :param fields: further parameters of `events`
         :raises TooLarge: if the batch is larger than 64 MiB; no counter has been used then
         """
+        generation, counter = self.standing(address)
+        unique = struct.pack(">IQQQ", generation, counter, fields["first_seq"], fields["hlc"])
+        name = hashlib.sha256(self._incarnation + unique).digest()
         return [
             self.events(
                 address, meta=chunk.place, payload=chunk.part, kind=FrameKind.CHUNK, last=chunk.last, **fields
             )
-            for chunk in cut(meta, payload)
+            for chunk in cut(meta, payload, name)
         ]
 
     def _control_header(

@@ -99,7 +99,7 @@ class Numbering:
         if header.kind is not FrameKind.CHUNK:
             return opened
         self._entries_since_chunk = 0
-        # The metadata of a chunk ends with the hash of its batch.
+        # The metadata of a chunk ends with the name of its batch.
         key = route.addr.digest, opened.sender.tag, opened.meta[-32:], header.first_seq
         try:
             whole = self._chunks.add(
