@@ -16,17 +16,20 @@ from meshfold.core.errors import (
 )
 from meshfold.core.ports import Message
 from meshfold.mesh.live.catch_up import Producer
+from meshfold.mesh.live.lateness import LARGE_FRAME_BYTES, Lateness
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.security import Opened, Opener
-from meshfold.security.frame import FIRST_SEQ, N_EVENTS, SENDER, SENDER_TAG
+from meshfold.security.frame import FIRST_SEQ, HLC, N_EVENTS, SENDER, SENDER_TAG
 
 __all__ = ("FrameGate",)
 
 #: For this time after a producer was told our position, frames may arrive twice.
 REPEATED_MS: Final = 10_000
+#: Producers of large frames whose lateness is known.
+LARGE_PRODUCERS_MAX: Final = 64
 
 
 class FrameGate:
@@ -61,8 +64,19 @@ class FrameGate:
         #: until then a frame that was seen before is no sign of an attack
         self._repeats_until_ms = 0
         self._closed = False
+        self._lateness: dict[bytes, Lateness] = {}
         #: events of frames whose key never arrived
         self.epoch_unknown = 0
+
+    def is_too_late(self, frame: bytes) -> bool:
+        """Return whether a frame that has just arrived should be skipped; see `Lateness`."""
+        if len(frame) < LARGE_FRAME_BYTES:
+            return False
+        if frame[SENDER] not in self._lateness and len(self._lateness) >= LARGE_PRODUCERS_MAX:
+            self._lateness.clear()
+        lateness = self._lateness.setdefault(frame[SENDER], Lateness())
+        sent_ms = int.from_bytes(frame[HLC]) >> 16
+        return lateness.skips(int.from_bytes(frame[FIRST_SEQ]), sent_ms, len(frame), self._clock.mono_ms())
 
     def take(self, message: Message) -> None:
         """Open a frame, keep it until its key arrives, or refuse it."""

@@ -183,7 +183,8 @@ class IncomingBridge(Bridge):
     def _on_arrival(self, message: Message) -> None:
         if self._pause.is_on:
             self._pause.keep(partial(self._gate.take, message), len(message.data))
-        else:
+        # A reader that limits its producers skips nothing.
+        elif not self._gate.is_too_late(message.data) or self.inlet.window() is not None:
             self._gate.take(message)
 
     def _on_opened(self, opened: Opened) -> None:
