@@ -102,7 +102,7 @@ async def test_a_write_that_fails_is_an_error_and_can_be_repeated(busy: bool, tm
         await store.write([row], {})
     log = (folder / "db-rows").rename(folder / "away")
     (folder / "db-rows").symlink_to("/dev/full")
-    writes = [store.write([], {"note": b""})] if busy else []
+    writes = [store.write([], {"note": bytes(20_000)})] if busy else []
     with pytest.raises(StoreUnavailable) as caught:
         await asyncio.gather(*writes, store.write(rows[2:], {}))
     assert caught.value.fields["because"] == ("full" if sys.platform == "linux" else "unsure")
@@ -110,6 +110,29 @@ async def test_a_write_that_fails_is_an_error_and_can_be_repeated(busy: bool, tm
     assert await store.rows("r", 0, 1 << 30) == await after_a_crash(folder) == rows[:2]
     await store.write(rows[2:], {})
     assert await after_a_crash(folder) == rows
+    await store.close()
+
+
+async def test_notes_in_the_row_log_are_read_in_order_also_after_a_crash(tmp_path: Path) -> None:
+    (folder := tmp_path / "node").mkdir()
+    store = LocalStore(folder / "db")
+    await store.write([], {"n/a": b"1", "n/b": b"2", "n/c": b"3"})
+    store.note_late("n/d", b"late")
+    await store.write([], {"n/a": b"4", "n/b": b""})
+    store.note_late("n/e", b"never written")
+    crashed = LocalStore(shutil.copytree(folder, tmp_path / "copy") / "db")
+    for opened in (store, crashed):
+        assert await opened.notes("n/") == [b"3", b"late", b"4"]
+        assert [await opened.note(f"n/{name}") for name in "abc"] == [b"4", None, b"3"]
+        await opened.close()
+
+
+async def test_expired_rows_are_deleted_many_at_a_time(tmp_path: Path) -> None:
+    store = LocalStore(tmp_path / "db")
+    await store.write([Row("r", n, n * 1000, 1, bytes(1024)) for n in range(1, 101)], {})
+    kept = OutboxTotals(100, -1000, -(1 << 20))
+    gone = [(await store.evict("r", kept, at_s * 1000, may_wait=True)).events for at_s in (10, 70, 80, 101)]
+    assert gone == [0, 69, 0, 31]
     await store.close()
 
 

@@ -91,11 +91,12 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         """Publish a value to the mesh, and return its event: `await node.publish(orders, order, key=order.id)`.
 
         The first call shares the route. On a durable route it returns when the event is on this node's disk. From there it is sent
-        as soon as possible, also by the next run. On a live route it returns when the event is in memory. Events keep the order of
-        the calls, unless a call has to wait for room. Calls that wait together share one write. The event continues the
+        as soon as possible, also by the next run. On a live route, and on one with a `delay`, it returns when the event is in memory.
+        Events keep the order of the calls, unless a call has to wait for room. Calls that wait together share one write. The event continues the
         active OpenTelemetry span, unless it has `parents`.
 
-        :param until: wait for more on a durable route: `durable`, `stored` or `replicated`, as for `Bridge.reached`
+        :param until: wait for more on a durable route: `queued`, `durable`, `stored` or `replicated`, as for `Bridge.reached`.
+            This ends a `delay`
         :param timeout: how long to wait for that. After a timeout the event is still on its way, so do not publish it again
         :param envelope: `key`, `time` and the other options of `Graph.publish`
         :raises EncodeError: if the value does not fit the schema; nothing was published
@@ -125,9 +126,9 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
 
         async def finish() -> Event[T]:
             published = event or await graph.apublish(r, value, **envelope)
-            if is_stored:
+            if is_stored and (until or bridge.route.delay is None or bridge.state == "failed"):
                 await bridge.reached(until or "queued", timeout_s)
-            elif bridge.state != "ready":
+            elif not is_stored and bridge.state != "ready":
                 await _announced(bridge, min(timeout_s, ANNOUNCE_S))
             return published
 

@@ -1,6 +1,6 @@
 """`LocalStore`: the SQLite file in a node's folder with its outboxes, the positions of its readers, and operator state.
 
-They share one file, so that one transaction can change them all. Small rows go to a `RowLog` first, and the next transaction takes them along.
+They share one file, so that one transaction can change them all. Small writes go to a `RowLog` first, and the next transaction takes them along.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import os
 import sqlite3
 import sys
 import threading
+import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
@@ -42,6 +43,11 @@ _NOTE: Final = "INSERT OR REPLACE INTO notes VALUES (?, ?)"
 #: Writing this as a note removes the note.
 REMOVED: Final = b""
 _SALT: Final = "salt of the row log"
+#: Seconds after which late notes are written by themselves, if nothing else has been.
+LATE_S: Final = 60.0
+#: Expired rows stay until they have this size, unless they are all, or the oldest is overdue for so many ms.
+EVICTED_BYTES_MIN: Final = 64 * 1024
+OVERDUE_MS: Final = 3_600_000
 _IF_DAMAGED: Final = "restore it, or remove it and lose the events and positions in it"
 
 
@@ -68,6 +74,9 @@ class LocalStore:
         self._closed = False
         self._db: sqlite3.Connection | None = None
         self._log = RowLog(path.with_name(f"{path.name}-rows"))
+        #: what the next write takes along, and since when the oldest of that waits. Only the event loop uses them
+        self._late_notes: dict[str, bytes] = {}
+        self._late_since = 0.0
 
     def _call(self, work: Callable[[sqlite3.Connection], T] | None) -> asyncio.Future[T]:
         if self._closed:
@@ -121,7 +130,7 @@ class LocalStore:
 
     def _finish(self) -> None:
         """Leave all rows in the database, if the disk allows it."""
-        if self._db is not None and self._log.rows:
+        if self._db is not None and (self._log.rows or self._log.notes):
             with contextlib.suppress(sqlite3.Error), self._transaction(self._db):
                 pass
         self._disconnect()
@@ -133,7 +142,7 @@ class LocalStore:
         db.execute("BEGIN")
         if salt is not None:
             db.executemany(_INSERT, self._log.rows)
-            db.execute(_NOTE, (_SALT, salt))
+            _write_notes(db, {**self._log.notes, _SALT: salt})
         yield
         db.execute("COMMIT")
         if salt is not None:
@@ -145,16 +154,27 @@ class LocalStore:
 
     def write(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> asyncio.Future[None]:
         """Begin to write all or nothing. It is on the disk when the result is there. A failed call may be repeated."""
+        notes = {**self._late_notes, **notes}
+        self._late_notes = {}
 
         def work(db: sqlite3.Connection) -> None:
-            if notes or not self._log.append(rows):
+            if not self._log.append(rows, notes):
                 with self._transaction(db):
                     db.executemany(_INSERT, rows)
-                    db.executemany(_NOTE, (note for note in notes.items() if note[1] != REMOVED))
-                    removed = ((key,) for key, value in notes.items() if value == REMOVED)
-                    db.executemany("DELETE FROM notes WHERE key = ?", removed)
+                    _write_notes(db, notes)
 
         return self._call(work)
+
+    def note_late(self, key: str, value: bytes) -> None:
+        """Have the next write take a note along. It is lost if that fails, or if the process ends before."""
+        if not self._late_notes:
+            self._late_since = time.monotonic()
+        self._late_notes[key] = value
+
+    async def write_overdue(self) -> None:
+        """Write the late notes, if they have waited for `LATE_S`."""
+        if self._late_notes and time.monotonic() - self._late_since >= LATE_S:
+            await self.write((), {})
 
     async def replace(self, rows: Sequence[Row]) -> None:
         """Give rows that were written other frames. Those that were deleted meanwhile stay deleted."""
@@ -170,15 +190,23 @@ class LocalStore:
 
     async def note(self, key: str) -> bytes | None:
         """Return a note, or None."""
-        return await self._call(lambda db: _note(db, key))
+        return await self._call(
+            lambda db: (self._log.notes[key] or None) if key in self._log.notes else _note(db, key)
+        )
 
     async def notes(self, prefix: str) -> list[bytes]:
         """Return the notes whose keys begin with a text, in the order in which they were written."""
-        query = "SELECT value FROM notes WHERE key >= ? AND key < ? ORDER BY rowid"
-        bounds = (prefix, prefix + chr(sys.maxunicode))
-        return await self._call(
-            lambda db: [bytes(value) for (value,) in db.execute(query, bounds).fetchall()]
-        )
+        query = "SELECT key, value FROM notes WHERE key >= ? AND key < ? ORDER BY rowid"
+
+        def work(db: sqlite3.Connection) -> list[bytes]:
+            logged = self._log.notes
+            stored = db.execute(query, (prefix, prefix + chr(sys.maxunicode))).fetchall()
+            older = [bytes(value) for key, value in stored if key not in logged]
+            return older + [
+                value for key, value in logged.items() if key.startswith(prefix) and value != REMOVED
+            ]
+
+        return await self._call(work)
 
     async def totals(self, route: str, after: int = 0) -> OutboxTotals:
         """Sum up the rows of a route after a number."""
@@ -215,11 +243,17 @@ class LocalStore:
 
         return await self._call(work)
 
-    async def evict(self, route: str, excess: OutboxTotals, before_ms: int) -> OutboxTotals:
-        """Delete the oldest rows up to `excess.last` that are before a time, or within the excess. Return what was deleted."""
+    async def evict(
+        self, route: str, excess: OutboxTotals, before_ms: int, *, may_wait: bool = False
+    ) -> OutboxTotals:
+        """Delete the oldest rows up to `excess.last` that are before a time, or within the excess. Return what was deleted.
+
+        :param may_wait: delete nothing if that would be few rows, and more will follow. A transaction writes about 100 kB
+        """
 
         def work(db: sqlite3.Connection) -> OutboxTotals:
             gone = OutboxTotals()
+            is_overdue = False
             cursor = db.execute(
                 "SELECT number, at_ms, events, length(frames) FROM outbox WHERE route = ? AND number <= ? ORDER BY number",
                 (route, excess.last),
@@ -233,7 +267,15 @@ class LocalStore:
                 ):
                     break
                 gone = OutboxTotals(number, gone.events + events, gone.size_bytes + size)
+                is_overdue |= at_ms < before_ms - OVERDUE_MS
             cursor.close()
+            if (
+                may_wait
+                and gone.last < excess.last
+                and gone.size_bytes < EVICTED_BYTES_MIN
+                and not is_overdue
+            ):
+                return OutboxTotals()
             if gone.last:
                 with self._transaction(db):
                     db.execute("DELETE FROM outbox WHERE route = ? AND number <= ?", (route, gone.last))
@@ -255,6 +297,11 @@ class LocalStore:
 def _note(db: sqlite3.Connection, key: str) -> bytes | None:
     rows = db.execute("SELECT value FROM notes WHERE key = ?", (key,)).fetchall()
     return bytes(rows[0][0]) if rows else None
+
+
+def _write_notes(db: sqlite3.Connection, notes: Mapping[str, bytes]) -> None:
+    db.executemany(_NOTE, (note for note in notes.items() if note[1] != REMOVED))
+    db.executemany("DELETE FROM notes WHERE key = ?", ((key,) for key in notes if notes[key] == REMOVED))
 
 
 def _settle(done: asyncio.Future[Any], result: object, failure: Exception | None) -> None:

@@ -27,6 +27,8 @@ __all__ = ("BrokerReceipt", "Outbox")
 RECENT_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Receipts that are saved. After a restart the rows of the others are sent again.
 RECEIPTS_SAVED_MAX: Final = 4096
+#: Progress of more rows is saved at once.
+UNSAVED_ROWS_MAX: Final = 8
 #: Unsent rows are a backlog if the oldest has waited so long.
 BACKLOG_MS: Final = 2000
 #: Seconds that resealed rows wait for the disk.
@@ -71,7 +73,8 @@ class Outbox:
         self._recent_bytes = 0
         #: the timestamp of the last events, of whichever run
         self.stamp = 0
-        self._saved = _Progress()
+        #: the progress that is known to be on the disk, and the one that was last given to the store
+        self._saved = self._noted = _Progress()
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
         #: called by `notify`
         self.on_change: Callable[[], None] = lambda: None
@@ -79,7 +82,7 @@ class Outbox:
     async def open(self) -> None:
         """Continue where the last run stopped."""
         if note := await self._store.note(f"outbox/{self._route}"):
-            self._saved = msgspec.msgpack.decode(note, type=_Progress)
+            self._saved = self._noted = msgspec.msgpack.decode(note, type=_Progress)
         progress = self._saved
         self.declared = progress.declared
         self.confirmed = progress.confirmed
@@ -92,14 +95,23 @@ class Outbox:
         self.is_open = True
         self.notify()
 
-    async def save(self) -> None:
-        """Save how far the rows were sent. Without it they are only sent once more."""
+    async def save(self, *, may_wait: bool = False) -> None:
+        """Save how far the rows were sent. Without it they are only sent once more.
+
+        :param may_wait: until something else is written. It does not if the stream is new, or only this has the last timestamp
+        """
+        key = f"outbox/{self._route}"
         receipts = list(islice(self.receipts, RECEIPTS_SAVED_MAX))
-        progress = _Progress(self.declared, self.confirmed, receipts, self._saved.stamp)
-        if progress != self._saved:
-            progress.stamp = self.stamp
-            await self._store.write((), {f"outbox/{self._route}": msgspec.msgpack.encode(progress)})
+        progress = _Progress(self.declared, self.confirmed, receipts, self.stamp)
+        is_little = self.confirmed - self._noted.confirmed <= UNSAVED_ROWS_MAX
+        if may_wait and is_little and self.size_bytes and self.declared == self._saved.declared:
+            if progress != self._noted:
+                self._store.note_late(key, msgspec.msgpack.encode(progress))
+            await self._store.write_overdue()
+        elif progress != self._saved or progress != self._noted:
+            await self._store.write((), {key: msgspec.msgpack.encode(progress)})
             self._saved = progress
+        self._noted = progress
 
     @property
     def sent(self) -> int:
@@ -191,14 +203,17 @@ class Outbox:
                 await self.until(lambda: self.written >= rows[-1].number)
                 await self._store.replace(rows)
 
-    async def evict(self, retention: Retention, now_ms: int) -> None:
-        """Delete confirmed rows that the broker need not keep any more, or that take the space for new ones."""
+    async def evict(self, retention: Retention, now_ms: int, *, may_wait: bool = False) -> None:
+        """Delete confirmed rows that the broker need not keep any more, or that take the space for new ones.
+
+        :param may_wait: as for `LocalStore.evict`
+        """
         size_bytes = min(retention.size_bytes, self.limit_bytes * 3 // 4)
         excess = OutboxTotals(
             self.confirmed, self.events - (retention.events or self.events), self.size_bytes - size_bytes
         )
         before_ms = 0 if retention.age_s is None else now_ms - int(retention.age_s * 1000)
-        self._evicted(await self._store.evict(self._route, excess, before_ms))
+        self._evicted(await self._store.evict(self._route, excess, before_ms, may_wait=may_wait))
 
     async def evict_up_to(self, number: int) -> None:
         """Delete rows that a confirmed snapshot replaces."""

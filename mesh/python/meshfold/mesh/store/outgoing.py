@@ -22,6 +22,7 @@ from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.earlier_outboxes import EarlierOutboxes
 from meshfold.mesh.store.entry import EntryHeader
+from meshfold.mesh.store.linger import Linger
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.sealing_queue import SealingQueue
@@ -85,9 +86,8 @@ class DurableShare(Bridge):
         self._snapshots: Snapshots | None = None
         self._waiters = Waiters(self._scope, self._has_reached, self._late)
         self.outbox.on_change = self._waiters.answer
-        self._queue = SealingQueue(
-            me.graph, self._scope, log, self.writer, self._envelope, flow, self._on_ready
-        )
+        self._linger = Linger(self._scope, route.delay, lambda: self.pending, committer.wake)
+        self._queue = SealingQueue(me.graph, log, self.writer, self._envelope, flow, self._on_ready)
         self._scope.defer(live.close)
         self._scope.defer(self.writer.save)
         self._scope.defer(self._close_queue)
@@ -97,10 +97,11 @@ class DurableShare(Bridge):
 
     def _on_ready(self) -> None:
         # Called in the publisher's thread.
+        arrived = self._committer.wake if self.in_cut else self._linger.arrived
         if threading.get_ident() == self._loop_thread:
-            self._committer.wake()
+            arrived()
         else:
-            self._scope.call_soon_threadsafe(self._committer.wake)
+            self._scope.call_soon_threadsafe(arrived)
 
     async def _open(self, earlier: EarlierOutboxes) -> None:
         await earlier.hand_over(self.route, self.options)
@@ -173,7 +174,7 @@ class DurableShare(Bridge):
     def stage(self, events: int, writing: int = 0) -> bool:
         """Seal so many waiting events into `staged`. Return False if that is not possible now."""
         left = events
-        if not left or self._queue.holds_back():
+        if not left or self._linger.holds:
             return True
         # A cut needs all output up to it, and its rows leave the outbox only after it. So it may exceed the outbox's size.
         completes_cut = (
@@ -204,7 +205,7 @@ class DurableShare(Bridge):
     async def wait_until_written(self) -> None:
         """Return when all events that were published before the call are on the disk, or the bridge is closed."""
         seq = self._queue.last_seq()
-        self._queue.hurry()
+        self._linger.hurry()
         await poll_until(lambda: self._state == "closed" or self._queue.sealed_seq >= seq or not self.pending)
         await self.writer.wait_until_written()
 
@@ -237,7 +238,7 @@ class DurableShare(Bridge):
 
     def _when(self, level: Level, seq: int, timeout_s: float | None) -> asyncio.Future[None]:
         outbox = self.outbox
-        self._queue.hurry()
+        self._linger.hurry()
         if not self.in_cut and self._queue.tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
             # Nothing is under way, so the disk and the broker both get the event in the next step of the loop.
             self.stage(1)

@@ -9,12 +9,9 @@ from collections.abc import Callable
 from typing import Final
 
 from meshfold.core import EdgeCounters, Graph
-from meshfold.core.concurrency.scope import Scope
-from meshfold.core.durations import to_seconds
 from meshfold.core.errors import QueueFull, TooLarge
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.store.entry import EntryHeader
-from meshfold.mesh.store.linger import Linger
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.writer import RouteWriter
 
@@ -36,7 +33,6 @@ class SealingQueue:
     def __init__(
         self,
         graph: Graph,
-        scope: Scope,
         log: DurableLog,
         writer: RouteWriter,
         envelope: EntryHeader,
@@ -52,12 +48,6 @@ class SealingQueue:
         self.tap = graph.links.tap(
             self._route, capacity=TAP_EVENTS_MAX, flow=flow, own=True, on_ready=on_ready
         )
-        delay = None if writer.in_cut else self._route.delay
-        self._linger = None
-        if delay is not None:
-            self._linger = Linger(
-                scope, to_seconds(delay, "delay"), lambda: self.tap.pending >= FRAME_EVENTS_MAX, on_ready
-            )
         #: the last event that was sealed
         self.sealed_seq = 0
         self.too_large = 0
@@ -70,23 +60,12 @@ class SealingQueue:
         seq = self._published(self._route)
         return seq if seq > self._before_seq else 0
 
-    def holds_back(self) -> bool:
-        """Return whether the waiting events should wait on, because of the route's `delay`."""
-        return self._linger is not None and self._linger.holds()
-
-    def hurry(self) -> None:
-        """End the route's `delay` for the events that wait."""
-        if self._linger is not None and self.tap.pending:
-            self._linger.release()
-
     def seal(self, events_max: int, stamp: int, *, as_draft: bool) -> int:
         """Seal the next batch as `DurableLog.seal` does, and stage it. Return the number of events that were taken."""
         batch = self.tap.drain(min(events_max, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)
         if batch is None:
             return 0
         self.sealed_seq = batch.last_seq
-        if self._linger is not None and not self.tap.pending:
-            self._linger.emptied()
         writer = self._writer
         try:
             frames = self._log.seal(self._route, batch, stamp, self._envelope, as_draft=as_draft)

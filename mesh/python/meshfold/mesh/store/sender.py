@@ -53,6 +53,7 @@ class OutboxSender:
     """Sends one outbox.
 
     :param declare: asks the voters, who check the stream before they answer
+    :param evict: removes the rows that have expired
     """
 
     def __init__(
@@ -62,12 +63,14 @@ class OutboxSender:
         writer: bytes,
         outbox: Outbox,
         declare: Callable[[], Awaitable[Declared]],
+        evict: Callable[[], Awaitable[None]],
     ) -> None:
         self._log = log
         self._route = route
         self._writer = writer
         self._outbox = outbox
         self._declare = declare
+        self._evict = evict
         #: `JetStream.outages` when the stream was verified; None if that is due
         self._verified: int | None = None
         #: whether the voters have answered since then
@@ -210,6 +213,9 @@ class OutboxSender:
         self._require_current_key()
         after = 0
         await outbox.until(lambda: outbox.written >= outbox.confirmed)
+        # A full disk must not keep the broker from being refilled.
+        with contextlib.suppress(StoreUnavailable):
+            await self._evict()
         missing = await self._missing()
         first = None
         receipts: list[BrokerReceipt] = []

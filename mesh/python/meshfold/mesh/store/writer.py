@@ -74,6 +74,7 @@ class RouteWriter:
             lambda: log.declare(
                 route, options.contract, options.retention, options.token, by_work=options.by_work
             ),
+            self._evict,
         )
 
     def stage(self, events: int, writing: int = 0) -> bool:
@@ -143,9 +144,12 @@ class RouteWriter:
                 self._scope.clear("sending")
 
     async def _tidy(self) -> None:
+        await self._evict(may_wait=True)
+        await self.outbox.save(may_wait=True)
+
+    async def _evict(self, *, may_wait: bool = False) -> None:
         if self._options.contract != "latest":
-            await self.outbox.evict(self._options.retention, self._me.clock.now_ms())
-        await self.outbox.save()
+            await self.outbox.evict(self._options.retention, self._me.clock.now_ms(), may_wait=may_wait)
 
     @property
     def counters(self) -> dict[str, int]:
