@@ -174,6 +174,8 @@ pub struct Edge {
     /// For an input of an operator: how many events may wait there. Publishing waits while there are as many. None: no
     /// limit.
     window: Option<usize>,
+    /// The bytes of the largest payload that has come there since it was empty.
+    largest: usize,
     /// For a connection to a route with placeholders: the key that its events get.
     key: Option<Arc<str>>,
     ledger: Ledger,
@@ -627,11 +629,13 @@ impl Engine {
 
 #[inline]
 fn trim(route: &mut Route, now: Option<i64>) {
+    let bytes_max = match route.history_bytes_max {
+        usize::MAX => crate::ring::QUEUE_BYTES_MAX,
+        declared => declared,
+    };
     while let Some(since) = route.history.since() {
         let too_old = now.is_some_and(|now| now.saturating_sub(since) > route.history_age_max);
-        if route.history.len() <= route.history_max
-            && route.history_bytes <= route.history_bytes_max
-            && !too_old
+        if route.history.len() <= route.history_max && route.history_bytes <= bytes_max && !too_old
         {
             break;
         }

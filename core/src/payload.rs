@@ -98,6 +98,6 @@ impl Serialize for Payload {
 
 impl<'de> Deserialize<'de> for Payload {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Vec::<u8>::deserialize(deserializer).map(Self::from)
+        <&[u8]>::deserialize(deserializer).map(Self::copy)
     }
 }

@@ -15,6 +15,9 @@ use crate::rows::{Events, Rows, Table};
 /// cannot be refused once their cause was admitted. They are queued beyond the capacity, and no further event is
 /// admitted until the reader has caught up.
 pub const BEYOND_MAX: usize = 1 << 24;
+/// Payload bytes that a queue or the input of an actor holds, whatever its capacity in events. It always has room for
+/// one event. A route retains as many, unless it has a limit of its own.
+pub const QUEUE_BYTES_MAX: usize = 128 << 20;
 /// What an envelope counts for in the size of a batch.
 const ENVELOPE_BYTES: usize = 64;
 
@@ -31,6 +34,9 @@ pub struct Ring {
     queue: VecDeque<Rows>,
     /// Number of events in the queue.
     len: usize,
+    /// Their payload bytes, and those of the event that came last.
+    bytes: usize,
+    last_bytes: usize,
     /// Number of waiting events that are older than the reader. They are first in the queue, are counted separately,
     /// use no capacity, and are never dropped.
     replays: usize,
@@ -57,6 +63,8 @@ impl Ring {
         Self {
             queue: VecDeque::new(),
             len: 0,
+            bytes: 0,
+            last_bytes: 0,
             replays: 0,
             keepers: 0,
             kept: 0,
@@ -84,6 +92,7 @@ impl Ring {
         self.replays = events.len();
         self.len = events.len();
         self.queue.extend(events.into_iter().map(Rows::One));
+        self.bytes = self.queue.iter().map(Rows::bytes).sum();
     }
 
     /// Begin or stop to keep the events that arrive, also beyond the capacity. Only for the rule `drop_oldest`.
@@ -98,7 +107,10 @@ impl Ring {
     /// Add events at the end.
     #[inline]
     fn append(&mut self, rows: Rows) {
+        let bytes = rows.bytes();
         self.len += rows.count();
+        self.bytes += bytes;
+        self.last_bytes = bytes / rows.count();
         self.queue.push_back(rows);
         if self.keepers > 0 {
             self.kept = self.len;
@@ -112,26 +124,22 @@ impl Ring {
             return false;
         }
         let was_empty = self.queue.is_empty();
-        let full = if self.overflow.keeps() || self.keepers > 0 {
-            self.waiting() >= self.capacity + BEYOND_MAX
-        } else {
-            self.len - self.replays.max(self.kept) >= self.capacity
-        };
         let row = self.ledger.row(event.producer, event.incarnation);
         row.offered += 1;
         row.pending += 1;
-        if full {
+        while self.is_full(event.payload.as_deref().map_or(0, <[u8]>::len)) {
             match self.overflow {
                 Overflow::DropOldest if self.keepers == 0 => {
                     let oldest = self.replays.max(self.kept_places);
                     self.drop(oldest, Iterator::next, DropReason::OverflowOldest);
                 }
-                Overflow::Latest => self.drop(
+                Overflow::Latest if self.keepers == 0 => self.drop(
                     self.queue.len() - 1,
                     Range::next_back,
                     DropReason::Coalesced,
                 ),
                 _ => {
+                    let row = self.ledger.row(event.producer, event.incarnation);
                     row.drop_pending(DropReason::OverflowNewest, 1);
                     return false;
                 }
@@ -139,6 +147,16 @@ impl Ring {
         }
         self.append(Rows::One(event));
         was_empty
+    }
+
+    /// Whether an event with so many bytes can be added only if one is dropped.
+    #[inline]
+    fn is_full(&self, bytes: usize) -> bool {
+        if self.overflow.keeps() || self.keepers > 0 {
+            return self.waiting() >= self.capacity + BEYOND_MAX;
+        }
+        let droppable = self.len - self.replays.max(self.kept);
+        droppable >= self.capacity || (droppable > 0 && self.bytes + bytes > QUEUE_BYTES_MAX)
     }
 
     /// Offer all events of a table, with the same result as `push` for each.
@@ -149,7 +167,9 @@ impl Ring {
         }
         let was_empty = self.queue.is_empty();
         // A table stays in memory until its last row is taken. So it is kept only if all rows fit.
-        if self.waiting() + count > self.capacity {
+        if self.waiting() + count > self.capacity
+            || self.bytes + table.buffer.len() > QUEUE_BYTES_MAX
+        {
             for row in 0..count {
                 self.push(Arc::new(table.event(row)));
             }
@@ -174,13 +194,13 @@ impl Ring {
             .row(lost.producer, lost.incarnation)
             .drop_pending(reason, 1);
         self.len -= 1;
-        if let Rows::Many(_, rows) = &mut self.queue[at]
+        self.bytes -= if let Rows::Many(table, rows) = &mut self.queue[at]
             && rows.len() > 1
         {
-            remove(rows);
+            remove(rows).map_or(0, |row| table.places[row].1)
         } else {
-            self.queue.remove(at);
-        }
+            self.queue.remove(at).map_or(0, |rows| rows.bytes())
+        };
     }
 
     /// Take the oldest rows, at most `max` of them, and count them as delivered.
@@ -196,6 +216,7 @@ impl Ring {
             }
         };
         self.len -= taken.count();
+        self.bytes -= taken.bytes();
         self.kept = self.kept.saturating_sub(taken.count());
         self.taken += taken.count() as u64;
         if self.replays > 0 {
@@ -264,9 +285,10 @@ impl Ring {
         self.take(count)
     }
 
-    /// The number of waiting events up to which more are admitted.
+    /// The number of waiting events up to which more are admitted. It is lower while events are large.
     pub fn capacity(&self) -> usize {
-        self.capacity
+        let room = QUEUE_BYTES_MAX.saturating_sub(self.bytes) / self.last_bytes.max(1);
+        self.capacity.min((self.waiting() + room).max(1))
     }
 
     /// The overflow rule.
@@ -303,6 +325,7 @@ impl Ring {
     pub fn close(&mut self) {
         let replays = std::mem::take(&mut self.replays);
         self.len = 0;
+        self.bytes = 0;
         self.kept = 0;
         self.kept_places = 0;
         for rows in std::mem::take(&mut self.queue).into_iter().skip(replays) {

@@ -60,6 +60,15 @@ impl Rows {
         }
     }
 
+    /// The payload bytes of all events.
+    #[inline]
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::One(event) => event.payload.as_deref().map_or(0, <[u8]>::len),
+            Self::Many(table, rows) => table.places[rows.clone()].iter().map(|at| at.1).sum(),
+        }
+    }
+
     /// The payload size of each event.
     pub(crate) fn sizes(&self) -> impl Iterator<Item = Option<usize>> {
         (0..self.count()).map(move |at| match self {

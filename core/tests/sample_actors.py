@@ -25,6 +25,11 @@ def double(value: int) -> int:
     return 2 * value
 
 
+@actor
+def reverse(value: bytes) -> bytes:
+    return value[::-1]
+
+
 class Complaining(Actor):
     """Has a problem while its values are negative."""
 

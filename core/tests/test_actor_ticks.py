@@ -32,6 +32,9 @@ def net() -> Iterator[Network]:
 class Box:
     number: int
 
+    def __post_init__(self) -> None:
+        """With this, Python code runs while a box is encoded."""
+
 
 class Calls(Actor):
     value = In(int)

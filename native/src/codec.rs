@@ -57,6 +57,11 @@ fn encode_any(route: &RouteBase, value: &Bound<'_, PyAny>) -> PyResult<Payload> 
             Err(_) => join(&parts),
         };
     }
+    if let Some(records) = &route.records
+        && let Some(payload) = records.get().encode(value)
+    {
+        return Ok(payload);
+    }
     let bytes = route
         .schema
         .bind(value.py())
@@ -150,6 +155,11 @@ pub(crate) fn decode(py: Python<'_>, route: &RouteBase, payload: &Payload) -> Py
 
 /// Decode bytes with the schema of the route. Raises `DecodeError` if they do not fit the schema.
 pub(crate) fn decode_bytes(py: Python<'_>, route: &RouteBase, bytes: &[u8]) -> PyResult<Py<PyAny>> {
+    if let Some(records) = &route.records
+        && let Some(value) = records.get().decode(py, bytes)?
+    {
+        return Ok(value);
+    }
     if python(route.codec) {
         let schema = route.schema.bind(py);
         return Ok(schema

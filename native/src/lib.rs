@@ -34,6 +34,7 @@ mod placeholders;
 mod publish;
 mod queue;
 mod reading;
+mod records;
 mod retained;
 mod route;
 mod rows;
@@ -123,6 +124,8 @@ mod _native {
         taint_bound, wall_ns,
     };
     #[pymodule_export]
+    use crate::records::RecordCodec;
+    #[pymodule_export]
     use crate::retained::{
         keys_evicted, newest, newest_in_batch, pack_newest, retain, retention_of, unpack_retained,
     };
@@ -134,7 +137,7 @@ mod _native {
         StageInfo,
     };
     #[pymodule_export]
-    use crate::saved_state::{load_operator, route_index, save_operator};
+    use crate::saved_state::{load_operator, route_index, save_operator, settle_operator};
     #[pymodule_export]
     use crate::sealing::{EventFrame, RouteSeal, SectionKey, SigningKey, VerifyingKey};
     #[pymodule_export]

@@ -9,6 +9,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::codec::{decode_bytes, encode};
+use crate::records::RecordCodec;
 
 /// The base class of `meshfold.core.Route`.
 #[pyclass(subclass, frozen, module = "meshfold._native")]
@@ -19,6 +20,8 @@ pub(crate) struct RouteBase {
     pub(crate) has_tensors: bool,
     /// The Python schema. It encodes and decodes values that `codec` leaves to Python.
     pub(crate) schema: Py<PyAny>,
+    /// Encodes and decodes most values of a JSON schema without it.
+    pub(crate) records: Option<Py<RecordCodec>>,
     /// The identity of that schema.
     pub(crate) schema_id: Tag,
     pub(crate) text: String,
@@ -51,7 +54,12 @@ impl RouteBase {
         _args: &Bound<'_, pyo3::types::PyTuple>,
         _kwargs: Option<&Bound<'_, pyo3::types::PyDict>>,
     ) -> PyResult<Self> {
+        let records = schema.getattr("codec")?.getattr_opt("records")?;
         Ok(Self {
+            records: records
+                .map(Bound::cast_into)
+                .transpose()?
+                .map(Bound::unbind),
             tag,
             codec: Codec::named(codec),
             has_tensors: codec == "tensor",
@@ -63,6 +71,7 @@ impl RouteBase {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.records)?;
         visit.call(&self.schema)
     }
 

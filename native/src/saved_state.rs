@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use meshfold_core::object::unsaved_during;
+use meshfold_core::operator::Extent;
 use meshfold_core::payload::Payload;
 use meshfold_core::translation::{Target, Translation};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::PyBytes;
 
 use crate::actors::in_turn;
@@ -26,16 +28,23 @@ pub(crate) fn save_operator<'py>(
     id: u32,
 ) -> PyResult<Vec<Bound<'py, PyBytes>>> {
     graph.begin(py)?;
-    let states = save(graph, py, id, "an operator")?;
+    let states = save(graph, py, id, "an operator", Extent::Whole)?;
     Ok(states.iter().map(|state| PyBytes::new(py, state)).collect())
 }
 
-/// Return the state of each stage of an operator. Python objects in it get their bytes first.
+/// Note that the state of an operator is saved. Its next layer of changes begins here.
+#[pyfunction]
+pub(crate) fn settle_operator(graph: &GraphBase, id: u32) {
+    graph.state().engine.settle_state(id);
+}
+
+/// Return a layer of each stage of an operator. Python objects in it get their bytes first.
 pub(crate) fn save(
     graph: &GraphBase,
     py: Python<'_>,
     id: u32,
     name: &str,
+    extent: Extent,
 ) -> PyResult<Vec<Vec<u8>>> {
     let refused = |why: &str| {
         let what = format!("the state of {name} cannot be saved: {why}");
@@ -43,7 +52,7 @@ pub(crate) fn save(
         error(py, "WiringError", &what, fix, ("item", "state"))
     };
     let attempt = || {
-        let (saved, unsaved) = unsaved_during(|| graph.state().engine.save(id));
+        let (saved, unsaved) = unsaved_during(|| graph.state().engine.save(id, extent));
         for object in &unsaved {
             prepare_saving(py, object).map_err(|why| {
                 if why.is_instance_of::<PyTypeError>(py) {
@@ -89,9 +98,10 @@ pub(crate) fn load_operator(
     graph: &GraphBase,
     py: Python<'_>,
     id: u32,
-    states: Vec<Vec<u8>>,
+    states: Vec<PyBackedBytes>,
     routes: BTreeMap<u32, Successor<'_>>,
 ) -> PyResult<()> {
+    let states: Vec<&[u8]> = states.iter().map(|state| &state[..]).collect();
     let mut translation = Translation::default();
     for (saved, (route, convert)) in &routes {
         let target = Target {
@@ -122,7 +132,7 @@ fn load(
     graph: &GraphBase,
     py: Python<'_>,
     id: u32,
-    states: &[Vec<u8>],
+    states: &[&[u8]],
     translation: &mut Translation,
 ) -> PyResult<()> {
     let now = graph.clock.now(py)?;

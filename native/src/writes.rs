@@ -1,6 +1,9 @@
 //! Functions for write bindings and control loops: routes with an owner, ephemeral routes, consistent reads and
 //! checkpoints.
 
+use std::collections::BTreeSet;
+
+use meshfold_core::operator::Extent;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict};
 
@@ -129,27 +132,38 @@ pub(crate) fn end_route(
 }
 
 /// Return the state of every operator, read between two turns, as (name, states of its stages and functions).
-/// `functions` is called with the number of an operator and returns the states of its functions.
+/// `functions` is called with the number of an operator and returns the states of its functions. Of the
+/// operators in `continued`, only the changes are saved.
 #[pyfunction]
-#[allow(clippy::type_complexity, reason = "plain data")]
+#[allow(
+    clippy::type_complexity,
+    clippy::needless_pass_by_value,
+    reason = "plain data"
+)]
 pub(crate) fn checkpoint_rows<'py>(
     py: Python<'py>,
     graph: &GraphBase,
     functions: &Bound<'py, PyAny>,
-) -> PyResult<Vec<(String, Vec<Bound<'py, PyBytes>>)>> {
+    continued: BTreeSet<u32>,
+) -> PyResult<Vec<(u32, String, Vec<Bound<'py, PyBytes>>)>> {
     graph.between_turns(py, || {
         let nodes = graph.state().engine.describe();
         let mut out = Vec::with_capacity(nodes.len());
         for node in nodes {
             let (id, name) = (node.id, node.name.to_string());
-            let states = crate::saved_state::save(graph, py, id, &name)?;
+            let extent = if continued.contains(&id) {
+                Extent::Changes
+            } else {
+                Extent::Whole
+            };
+            let states = crate::saved_state::save(graph, py, id, &name, extent)?;
             let mut states: Vec<_> = states.iter().map(|state| PyBytes::new(py, state)).collect();
             states.extend(
                 functions
                     .call1((id,))?
                     .extract::<Vec<Bound<'_, PyBytes>>>()?,
             );
-            out.push((name, states));
+            out.push((id, name, states));
         }
         Ok(out)
     })

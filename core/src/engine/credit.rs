@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use super::{Engine, INPUT_EVENTS_MAX, Kind, Refused};
 use crate::registry::Overflow;
+use crate::ring::QUEUE_BYTES_MAX;
 
 /// Places of the input queue that only the control lane may use.
 const CONTROL_RESERVE: usize = 1024;
@@ -111,6 +112,14 @@ impl super::Edge {
         self.overflow().is_some_and(Overflow::keeps)
     }
 
+    /// Note the size of a payload that comes to the input of an operator. Large ones narrow its window.
+    #[inline]
+    pub(super) fn note_size(&mut self, bytes: usize) {
+        if self.window.is_some() && (bytes > self.largest || self.ledger.pending() == 0) {
+            self.largest = bytes;
+        }
+    }
+
     /// Return (events held, window), (bytes held, window in bytes).
     #[inline]
     fn levels(&self) -> ((usize, usize), (usize, Option<usize>)) {
@@ -126,7 +135,8 @@ impl super::Edge {
             }
             _ => {
                 let events = self.window.map_or((0, usize::MAX), |window| {
-                    (self.ledger.pending() as usize, window)
+                    let by_size = (QUEUE_BYTES_MAX / self.largest.max(1)).max(1);
+                    (self.ledger.pending() as usize, window.min(by_size))
                 });
                 (events, (0, None))
             }
@@ -347,6 +357,7 @@ impl Engine {
         for gate in gates.iter() {
             if let Some(edge) = self.edges.get_mut(gate) {
                 edge.spent.total += events as u64;
+                edge.note_size(bytes / events.max(1));
             }
         }
         true

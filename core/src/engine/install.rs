@@ -8,6 +8,8 @@ use crate::counters::Ledger;
 use crate::event::Tag;
 use crate::node::{Description, Node, Sink, Spec, Stage, StageDescription};
 use crate::operator::BuildError;
+use crate::operator::saved::{load_layers, save_layer};
+use crate::operator::{Extent, Table};
 use crate::registry::DropReason;
 use crate::translation::Translation;
 
@@ -67,6 +69,7 @@ impl Engine {
             kind,
             spent: Spent::default(),
             window,
+            largest: 0,
             key: None,
             ledger,
         };
@@ -241,24 +244,35 @@ impl Engine {
         }
     }
 
-    /// Return the state of a node, with one entry for each stage.
-    pub fn save(&self, id: u32) -> Result<Vec<Vec<u8>>, BuildError> {
+    /// Return a layer of the state of a node, with one entry for each stage; see `operator/saved.rs`.
+    pub fn save(&mut self, id: u32, extent: Extent) -> Result<Vec<Vec<u8>>, BuildError> {
         let node = self
             .nodes
-            .get(&id)
+            .get_mut(&id)
             .ok_or_else(|| BuildError("no such operator".into()))?;
         let mut states = vec![Vec::new(); node.stages.len()];
-        for (place, operator) in node.native() {
-            let state = operator.save()?;
-            if !state.is_empty() {
-                states[place] = [&self.producer[..], &state].concat();
+        for (place, state) in states.iter_mut().enumerate() {
+            if let Some(operator) = node.operator(place) {
+                *state = save_layer(operator.as_mut(), self.producer, extent)?;
             }
         }
         Ok(states)
     }
 
+    /// Note that the state of a node is saved. Its next layer of changes begins here.
+    pub fn settle_state(&mut self, id: u32) {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
+        for place in 0..node.stages.len() {
+            if let Some(operator) = node.operator(place) {
+                operator.tables().into_iter().for_each(Table::settle);
+            }
+        }
+    }
+
     /// Restore the state of a node that has the same stages. On an error, nothing has changed.
-    pub fn load(&mut self, id: u32, states: &[Vec<u8>]) -> Result<(), BuildError> {
+    pub fn load(&mut self, id: u32, states: &[impl AsRef<[u8]>]) -> Result<(), BuildError> {
         self.load_translated(id, states, &mut Translation::default())
     }
 
@@ -267,10 +281,10 @@ impl Engine {
     pub fn load_translated(
         &mut self,
         id: u32,
-        states: &[Vec<u8>],
+        states: &[impl AsRef<[u8]>],
         translation: &mut Translation,
     ) -> Result<(), BuildError> {
-        let before = self.save(id);
+        let before = self.save(id, Extent::Whole);
         let Some(node) = self.nodes.get_mut(&id) else {
             return Err(BuildError("no such operator".into()));
         };
@@ -303,15 +317,10 @@ impl Engine {
     }
 }
 
-/// Each state starts with the producer of the graph that saved it. The events of that producer now belong to `own`.
-fn load_stages(node: &mut Node, states: &[Vec<u8>], own: Tag) -> Result<(), BuildError> {
+fn load_stages(node: &mut Node, states: &[impl AsRef<[u8]>], own: Tag) -> Result<(), BuildError> {
     for (place, state) in states.iter().enumerate() {
-        if let Some(operator) = node.operator(place).filter(|_| !state.is_empty()) {
-            let (from, state) = state
-                .split_first_chunk()
-                .ok_or_else(|| BuildError("the saved state is not valid: too short".into()))?;
-            operator.load(state)?;
-            operator.adopt(*from, own);
+        if let Some(operator) = node.operator(place) {
+            load_layers(operator.as_mut(), own, state.as_ref())?;
         }
     }
     Ok(())

@@ -313,6 +313,7 @@ impl Engine {
         let Some(edge) = self.edges.get_mut(&by) else {
             return;
         };
+        edge.note_size(event.payload.as_deref().map_or(0, <[u8]>::len));
         edge.ledger.count(event, replay);
         let route = edge.route;
         match edge.kind {

@@ -67,6 +67,7 @@ impl Engine {
     /// Like `enter`, for a brief. For a connection, returns the route that the caller has to forward it to.
     pub(super) fn enter_brief(&mut self, id: u32, brief: &Brief) -> Option<usize> {
         let edge = self.edges.get_mut(&id)?;
+        edge.note_size(brief.payload.len());
         let row = edge.ledger.row(brief.id.producer, brief.id.incarnation);
         row.offered += 1;
         row.delivered += 1;

@@ -6,7 +6,7 @@ use serde_json::Value as Config;
 use super::fold::{Aggregate, Fold};
 use super::keyed::{Keyed, keys_default};
 use super::trail::Trail;
-use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, config, load, save};
+use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, Table, config};
 use crate::expr::{Expr, Fault};
 use crate::value::Value;
 
@@ -276,11 +276,7 @@ impl Operator for Rolling {
         self.keys.gauges().to_vec()
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.keys)
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.keys.replace(load(state)?)
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.keys]
     }
 }

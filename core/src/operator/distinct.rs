@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
-use super::{BuildError, Chunk, Item, Operator, Out, Ran, config, load, save};
+use super::{BuildError, Chunk, Item, Operator, Out, Ran, Table, config};
 use crate::registry::DropReason;
 use crate::value::Value;
 
@@ -68,11 +68,7 @@ impl Operator for Distinct {
         self.last.gauges().to_vec()
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.last)
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.last.replace(load(state)?)
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.last]
     }
 }

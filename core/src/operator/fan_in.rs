@@ -18,7 +18,7 @@ use serde_json::Value as Config;
 use super::keyed::Keyed;
 use super::scatter::{NUMBERED, WAYS_MAX};
 use super::set_back::TimeOfDay;
-use super::{BuildError, Item, Operator, Out, config, load, save};
+use super::{BuildError, Item, Operator, Out, Table, config, load, save};
 use crate::registry::{DropReason, ORDER_POSSIBLY_OUT_OF_ORDER};
 
 const BUDGET_MAX: usize = 1 << 20;
@@ -46,6 +46,7 @@ struct Settings {
 struct FanIn {
     settings: Settings,
     state: State,
+    owners: Keyed<usize>,
 }
 
 /// The sort order of waiting items: (time or source, number of arrival).
@@ -60,7 +61,6 @@ struct State {
     /// When the first event of any source arrived. A source without events counts as silent since then.
     began: Option<i64>,
     emitted: Option<i64>,
-    owners: Keyed<usize>,
     /// When the waiting items are emitted by priority.
     due: Option<i64>,
     /// The latest time seen on the steady clock.
@@ -86,12 +86,15 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         heard: vec![None; settings.sources],
         began: None,
         emitted: None,
-        owners: Keyed::new(KEYS_MAX),
         due: None,
         now: 0,
         day: TimeOfDay::default(),
     };
-    Ok(Box::new(FanIn { settings, state }))
+    Ok(Box::new(FanIn {
+        settings,
+        state,
+        owners: Keyed::new(KEYS_MAX),
+    }))
 }
 
 impl FanIn {
@@ -190,7 +193,7 @@ impl FanIn {
         if item.key.is_none() {
             return out.fail("the item has no key");
         }
-        let known = self.state.owners.touch_or(&item.key, || port);
+        let known = self.owners.touch_or(&item.key, || port);
         if known.state == port {
             if std::mem::take(&mut known.mark) != 0 {
                 // The key was forgotten, so it may have belonged to another source.
@@ -272,6 +275,10 @@ impl Operator for FanIn {
         vec![("depth", self.state.waiting.len() as u64)]
     }
 
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.owners]
+    }
+
     fn save(&self) -> Result<Vec<u8>, BuildError> {
         save(&self.state)
     }
@@ -283,8 +290,6 @@ impl Operator for FanIn {
                 "the saved state has another number of sources".into(),
             ));
         }
-        let owners = std::mem::replace(&mut state.owners, Keyed::new(KEYS_MAX));
-        state.owners.replace(owners)?;
         for item in state.waiting.values_mut() {
             item.edge = 0; // the edges of another life are not ours
         }

@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
-use super::{BuildError, Item, Operator, Out, config, load, save};
+use super::{BuildError, Item, Operator, Out, Table, config};
 use crate::expr::Expr;
 use crate::registry::DropReason;
 use crate::value::Value;
@@ -66,11 +66,7 @@ impl Operator for Hysteresis {
         self.on.gauges().to_vec()
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.on)
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.on.replace(load(state)?)
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.on]
     }
 }

@@ -13,10 +13,10 @@ use serde_json::Value as Config;
 
 use super::ahead::Fits;
 use super::compute::Keys;
-use super::keyed::Key;
+use super::keyed::{Key, Keyed, keys_default};
 use super::watermark::{Beat, Clock, TimeSettings, Watermark};
 use super::window::ITEMS_DEFAULT;
-use super::{BuildError, Item, Operator, Out, Upstream, config, load, save};
+use super::{BuildError, Item, Operator, Out, Table, Upstream, config, load, save};
 use crate::event::{EventId, Tag};
 use crate::registry::{DELIVERY_DROPPED, DropReason};
 use crate::value::Value;
@@ -43,18 +43,26 @@ fn items_default() -> usize {
 
 type ByTime = BTreeMap<(i64, u64), Item>;
 
-#[derive(Default, Serialize, Deserialize)]
 struct Side {
     /// Items by key, then by time and order.
-    kept: BTreeMap<Key, ByTime>,
+    kept: Keyed<ByTime>,
     /// The events among them. Results of an earlier stage may share an id, and are not in here.
     ids: BTreeSet<EventId>,
     len: usize,
 }
 
+impl Side {
+    fn new() -> Self {
+        Self {
+            kept: Keyed::new(keys_default()),
+            ids: BTreeSet::new(),
+            len: 0,
+        }
+    }
+}
+
 #[derive(Default, Serialize, Deserialize)]
 struct State {
-    sides: [Side; 2],
     watermark: Watermark,
     order: u64,
     late: u64,
@@ -75,6 +83,7 @@ struct Interval {
     /// Whether a later stage wants the watermark.
     leads: bool,
     state: State,
+    sides: [Side; 2],
     /// The place of each item, oldest first. This saves a search when items are removed.
     places: BTreeMap<(i64, u64), (usize, Key)>,
 }
@@ -103,13 +112,14 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         items_max: items_max.max(1),
         leads: false,
         state: State::default(),
+        sides: [Side::new(), Side::new()],
         places: BTreeMap::new(),
     }))
 }
 
 impl Interval {
     fn items(&self) -> usize {
-        self.state.sides.iter().map(|side| side.len).sum()
+        self.sides.iter().map(|side| side.len).sum()
     }
 
     fn pair(&mut self, port: usize, mut item: Item, out: &mut Out) {
@@ -127,7 +137,7 @@ impl Interval {
         let (wall, watermark) = (out.wall(now), &mut self.state.watermark);
         if watermark.begins_anew(&self.clock, time, now, wall) {
             // Stored items would otherwise match later items with the same time of day.
-            self.state.sides = Default::default();
+            self.sides = [Side::new(), Side::new()];
             self.places.clear();
         }
         let fits = self.state.watermark.fits(&self.clock, time, wall);
@@ -142,7 +152,7 @@ impl Interval {
             out.drop(DropReason::Late, &item);
             return out.side(port, item.made());
         }
-        if item.edge != 0 && self.state.sides[port].ids.contains(&item.id) {
+        if item.edge != 0 && self.sides[port].ids.contains(&item.id) {
             self.state.duplicates += 1;
             return out.drop(DropReason::Coalesced, &item);
         }
@@ -179,12 +189,12 @@ impl Interval {
 
     /// Emit a pair with each matching item of the other side.
     fn meet(&mut self, port: usize, key: &Key, time: i64, item: &Item, out: &mut Out) {
-        let Some(others) = self.state.sides[1 - port].kept.get(key) else {
+        let Some(others) = self.sides[1 - port].kept.get(key) else {
             return;
         };
         let from = (time.saturating_sub(self.earlier[port]), 0);
         let to = (time.saturating_add(self.earlier[1 - port]), u64::MAX);
-        for ((other_time, _), other) in others.range(from..=to) {
+        for ((other_time, _), other) in others.state.range(from..=to) {
             let mut made = item.clone().made();
             made.time = time.max(*other_time);
             made.also(other);
@@ -202,13 +212,12 @@ impl Interval {
     fn keep(&mut self, port: usize, key: Key, time: i64, item: Item) {
         self.state.order += 1;
         let place = (time, self.state.order);
-        let side = &mut self.state.sides[port];
+        let side = &mut self.sides[port];
         side.len += 1;
         if item.edge != 0 {
             side.ids.insert(item.id);
         }
-        let kept = side.kept.entry(key.clone()).or_default();
-        kept.insert(place, item);
+        side.kept.touch(&key).state.insert(place, item);
         self.places.insert(place, (port, key));
     }
 
@@ -221,8 +230,8 @@ impl Interval {
         let over = first.saturating_sub(self.within);
         while let Some(oldest) = self.places.first_entry().filter(|one| one.key().0 <= over) {
             let (place, (port, key)) = oldest.remove_entry();
-            let side = &mut self.state.sides[port];
-            let Some(kept) = side.kept.get_mut(&key) else {
+            let side = &mut self.sides[port];
+            let Some(kept) = side.kept.get_mut(&key).map(|entry| &mut entry.state) else {
                 continue;
             };
             if let Some(gone) = kept.remove(&place) {
@@ -287,18 +296,23 @@ impl Operator for Interval {
 
     fn on_end(&mut self, _now: i64, _out: &mut Out) {
         self.state.watermark = Watermark::default();
-        self.state.sides = Default::default();
+        self.sides = [Side::new(), Side::new()];
         self.places.clear();
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         vec![
-            ("left", self.state.sides[0].len as u64),
-            ("right", self.state.sides[1].len as u64),
+            ("left", self.sides[0].len as u64),
+            ("right", self.sides[1].len as u64),
             ("late", self.state.late),
             ("ahead", self.state.ahead),
             ("duplicates", self.state.duplicates),
         ]
+    }
+
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        let [left, right] = &mut self.sides;
+        vec![&mut left.kept, &mut right.kept]
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {
@@ -308,10 +322,18 @@ impl Operator for Interval {
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
         self.state = load(state)?;
         self.places.clear();
-        for (port, side) in self.state.sides.iter().enumerate() {
-            for (key, kept) in &side.kept {
-                let places = kept.keys().map(|place| (*place, (port, key.clone())));
+        for (port, side) in self.sides.iter_mut().enumerate() {
+            side.ids.clear();
+            side.len = 0;
+            for (key, entry) in side.kept.iter() {
+                let places = entry
+                    .state
+                    .keys()
+                    .map(|place| (*place, (port, key.clone())));
                 self.places.extend(places);
+                let events = entry.state.values().filter(|item| item.edge != 0);
+                side.ids.extend(events.map(|item| item.id));
+                side.len += entry.state.len();
             }
         }
         Ok(())

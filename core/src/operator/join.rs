@@ -8,7 +8,7 @@ use serde_json::Value as Config;
 
 use super::compute::Keys;
 use super::keyed::{Key, Keyed, keys_default};
-use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, config, load, save};
+use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, Table, config, load, save};
 use crate::registry::{DELIVERY_DROPPED, DET_EXTERNAL_LOOKUP, DropReason};
 use crate::value::Value;
 
@@ -166,12 +166,8 @@ impl Operator for Latest {
         self.known.gauges().to_vec()
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.known)
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.known.replace(load(state)?)
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.known]
     }
 }
 
@@ -223,7 +219,6 @@ fn versioned_default() -> bool {
 
 #[derive(Serialize, Deserialize)]
 struct LookupState {
-    right: Keyed<Option<Item>>,
     waiting: VecDeque<Item>,
     mark: u64,
 }
@@ -231,6 +226,7 @@ struct LookupState {
 struct Lookup {
     by: Keys,
     settings: LookupSettings,
+    right: Keyed<Option<Item>>,
     state: LookupState,
 }
 
@@ -244,8 +240,8 @@ pub(super) fn lookup(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     }
     Ok(Box::new(Lookup {
         by: Keys::compile(&settings.by)?,
+        right: Keyed::new(settings.keys_max),
         state: LookupState {
-            right: Keyed::new(settings.keys_max),
             waiting: VecDeque::new(),
             mark: 0,
         },
@@ -273,17 +269,17 @@ impl Lookup {
 
     fn left(&mut self, item: Item, out: &mut Out) {
         let mut key = self.key(&item);
-        let right = &self.state.right;
+        let right = &self.right;
         if self.settings.shared && right.get(&key).is_none() && !right.has_lost(&key) {
             key = None;
         }
-        if self.state.right.get(&key).is_some() {
-            let entry = self.state.right.touch(&key);
+        if self.right.get(&key).is_some() {
+            let entry = self.right.touch(&key);
             self.state.mark |= std::mem::take(&mut entry.mark);
             let right = entry.state.clone();
             return self.emit(&item, right.as_ref(), out);
         }
-        if self.state.right.has_lost(&key) {
+        if self.right.has_lost(&key) {
             self.state.mark |= DELIVERY_DROPPED;
         }
         match self.settings.missing {
@@ -311,7 +307,7 @@ impl Lookup {
 
     fn right(&mut self, item: &Item, out: &mut Out) {
         let key = self.key(item);
-        self.state.right.touch(&key).state = Some(item.clone());
+        self.right.touch(&key).state = Some(item.clone());
         for left in std::mem::take(&mut self.state.waiting) {
             if self.key(&left) == key || (self.settings.shared && key.is_none()) {
                 out.release(&left);
@@ -342,7 +338,7 @@ impl Operator for Lookup {
 
     fn on_chunk(&mut self, port: usize, mut chunk: Chunk, out: &mut Out) -> Ran {
         self.on_time(chunk.ingest(0), out);
-        let known = self.state.right.get(&None);
+        let known = self.right.get(&None);
         let known = known.filter(|_| port == 0 && !self.settings.keyed);
         let Some(right) = known.and_then(|known| known.state.as_ref()) else {
             return Ran::Alone(chunk.len(), chunk);
@@ -362,7 +358,7 @@ impl Operator for Lookup {
     }
 
     fn beside(&self) -> Option<&Value> {
-        let known = self.state.right.get(&None)?;
+        let known = self.right.get(&None)?;
         let plain = !self.settings.keyed && self.state.waiting.is_empty();
         Some(&known.state.as_ref().filter(|_| plain)?.value)
     }
@@ -393,9 +389,13 @@ impl Operator for Lookup {
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
-        let mut gauges = self.state.right.gauges().to_vec();
+        let mut gauges = self.right.gauges().to_vec();
         gauges.push(("waiting", self.state.waiting.len() as u64));
         gauges
+    }
+
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.right]
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {
@@ -403,9 +403,7 @@ impl Operator for Lookup {
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        let saved: LookupState = load(state)?;
-        self.state.right.replace(saved.right)?;
-        (self.state.waiting, self.state.mark) = (saved.waiting, saved.mark);
+        self.state = load(state)?;
         Ok(())
     }
 }

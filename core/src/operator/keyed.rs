@@ -3,12 +3,12 @@
 //! If there is then no room for a new key, the state of the key that was silent for the longest time is evicted. If an
 //! evicted key returns, it starts with a new state, and its next result is tainted.
 
+mod changes;
+
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use super::BuildError;
+use self::changes::{Change, Changes};
 use crate::event::mix;
 use crate::registry::DELIVERY_DROPPED;
 
@@ -35,6 +35,7 @@ pub(super) struct Entry<S> {
     pub(super) mark: u64,
     older: usize,
     newer: usize,
+    change: Change,
 }
 
 /// States by partition key, ordered by the last item of each key.
@@ -47,6 +48,7 @@ pub(super) struct Keyed<S> {
     newest: usize,
     lost: Lost,
     evicted: u64,
+    changes: Changes,
 }
 
 /// Hashes of evicted keys. It holds the latest ones, at most as many as there may be keys.
@@ -56,6 +58,9 @@ struct Lost {
     known: HashMap<u64, u64>,
     order: VecDeque<(u64, u64)>,
     count: u64,
+    /// The number of the last eviction that is settled, and which of the keys up to it have returned since.
+    settled: u64,
+    returned: Vec<u64>,
 }
 
 impl Lost {
@@ -66,6 +71,7 @@ impl Lost {
     }
 
     fn add(&mut self, hash: u64, max: usize) {
+        self.forget(hash);
         self.count += 1;
         self.known.insert(hash, self.count);
         self.order.push_back((hash, self.count));
@@ -84,12 +90,21 @@ impl Lost {
 
     /// Remove a key that has returned. Returns whether it was evicted before.
     fn found(&mut self, key: &Key) -> bool {
-        !self.known.is_empty() && self.known.remove(&Self::hash(key)).is_some()
+        !self.known.is_empty() && self.forget(Self::hash(key))
     }
 
-    /// Return the hashes in the order of eviction.
-    fn hashes(&self) -> Vec<u64> {
-        let rows = self.order.iter();
+    fn forget(&mut self, hash: u64) -> bool {
+        let number = self.known.remove(&hash);
+        if number.is_some_and(|number| number <= self.settled) {
+            self.returned.push(hash);
+        }
+        number.is_some()
+    }
+
+    /// Return the hashes of the evictions after a number, in order.
+    fn hashes_after(&self, after: u64) -> Vec<u64> {
+        let first = self.order.partition_point(|(_, number)| *number <= after);
+        let rows = self.order.range(first..);
         rows.filter(|(hash, number)| self.known.get(hash) == Some(number))
             .map(|(hash, _)| *hash)
             .collect()
@@ -107,6 +122,7 @@ impl<S> Keyed<S> {
             newest: NONE,
             lost: Lost::default(),
             evicted: 0,
+            changes: Changes::default(),
         }
     }
 
@@ -140,7 +156,13 @@ impl<S> Keyed<S> {
 
     /// Like `get`, but mutable.
     pub(super) fn get_mut(&mut self, key: &Key) -> Option<&mut Entry<S>> {
-        self.place(key).map(|place| &mut self.entries[place])
+        let place = self.place(key)?;
+        let entry = &mut self.entries[place];
+        if entry.change == Change::None {
+            entry.change = Change::Altered;
+            self.changes.altered.push(key.clone());
+        }
+        Some(entry)
     }
 
     /// Remove and return the key that must be evicted before `key` can get a state.
@@ -170,6 +192,9 @@ impl<S> Keyed<S> {
             if place != self.newest {
                 self.unlink(place);
                 self.link(place);
+            }
+            if self.entries[place].change != Change::New {
+                self.entries[place].change = Change::Touched;
             }
             place
         } else {
@@ -220,11 +245,13 @@ impl<S> Keyed<S> {
 
     /// Like `iter`, but mutable and in no order.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Entry<S>> {
+        self.changes.are_known = false;
         self.entries.iter_mut()
     }
 
     /// Remove all keys. This does not count as eviction.
     pub(super) fn clear(&mut self) {
+        self.changes = Changes::default();
         self.places.clear();
         self.entries.clear();
         (self.oldest, self.newest) = (NONE, NONE);
@@ -237,6 +264,7 @@ impl<S> Keyed<S> {
             mark,
             older: NONE,
             newer: NONE,
+            change: Change::New,
         };
         self.entries.push(entry);
         let place = self.entries.len() - 1;
@@ -250,6 +278,9 @@ impl<S> Keyed<S> {
         let place = self.places.remove(key)?;
         self.unlink(place);
         let gone = self.entries.swap_remove(place);
+        if gone.change != Change::New {
+            self.changes.removed.push(key.clone());
+        }
         if let Some(moved) = self.entries.get(place) {
             // The last entry was moved to this place.
             let (older, newer) = (moved.older, moved.newer);
@@ -281,49 +312,5 @@ impl<S> Keyed<S> {
     fn unlink(&mut self, place: usize) {
         let (older, newer) = (self.entries[place].older, self.entries[place].newer);
         self.join(older, newer);
-    }
-}
-
-/// A checkpoint: keys in order, each with taints and state, and the evicted keys. The maximum is part of the
-/// configuration instead.
-type Saved<S> = (Vec<(Key, u64, S)>, Vec<u64>, u64);
-
-impl<S: Serialize> Serialize for Keyed<S> {
-    fn serialize<T: Serializer>(&self, to: T) -> Result<T::Ok, T::Error> {
-        let rows: Vec<_> = self
-            .iter()
-            .map(|(key, e)| (key, e.mark, &e.state))
-            .collect();
-        (rows, self.lost.hashes(), self.evicted).serialize(to)
-    }
-}
-
-impl<'de, S: Deserialize<'de>> Deserialize<'de> for Keyed<S> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let (rows, lost, evicted) = Saved::<S>::deserialize(from)?;
-        let mut all = Self::new(rows.len());
-        for (key, mark, state) in rows {
-            all.add(key, state, mark);
-        }
-        for hash in lost {
-            all.lost.add(hash, usize::MAX);
-        }
-        all.evicted = evicted;
-        Ok(all)
-    }
-}
-
-impl<S> Keyed<S> {
-    /// Replace the content with that of a checkpoint. The maximum stays.
-    pub(super) fn replace(&mut self, saved: Self) -> Result<(), BuildError> {
-        if saved.len() > self.max {
-            let (given, max) = (saved.len(), self.max);
-            return Err(BuildError(format!(
-                "the saved state has {given} keys, but keys_max is {max}"
-            )));
-        }
-        let max = self.max;
-        *self = Self { max, ..saved };
-        Ok(())
     }
 }

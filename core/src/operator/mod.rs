@@ -36,6 +36,7 @@ mod partition;
 mod probe;
 mod quorum;
 mod resistor;
+pub(crate) mod saved;
 mod scatter;
 mod set_back;
 mod shadow;
@@ -54,6 +55,7 @@ pub use fold::{Aggregate, Fold};
 pub use item::{Item, Lineage, Record};
 pub use partition::partition_of;
 pub use probe::Probe;
+pub use saved::{Extent, Table};
 pub(crate) use scatter::NUMBERED;
 pub use trail::Trail;
 pub use upstream::Upstream;
@@ -190,12 +192,17 @@ pub trait Operator: Send {
         Vec::new()
     }
 
-    /// Return the state as bytes. Empty if there is none.
+    /// The parts of the state that can be large. Always the same ones, in the same order.
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        Vec::new()
+    }
+
+    /// Return the state without its tables as bytes. Empty if there is none.
     fn save(&self) -> Result<Vec<u8>, BuildError> {
         Ok(Vec::new())
     }
 
-    /// Restore the state of an operator with the same configuration.
+    /// Restore what `save` of an operator with the same configuration has returned. Its tables are loaded before.
     fn load(&mut self, _state: &[u8]) -> Result<(), BuildError> {
         Ok(())
     }
@@ -342,6 +349,18 @@ pub fn config<T: DeserializeOwned>(config: &Config) -> Result<T, BuildError> {
 pub fn save<T: serde::Serialize>(state: &T) -> Result<Vec<u8>, BuildError> {
     postcard::to_stdvec(state)
         .map_err(|_| BuildError("its state has objects that cannot be saved".into()))
+}
+
+/// Return the length of what `save` would return.
+pub fn saved_size<T: serde::Serialize>(state: &T) -> Result<usize, BuildError> {
+    postcard::serialize_with_flavor(state, postcard::ser_flavors::Size::default())
+        .map_err(|_| BuildError("its state has objects that cannot be saved".into()))
+}
+
+/// Like `save`, into a buffer of that length.
+pub fn save_into<T: serde::Serialize>(state: &T, buffer: &mut [u8]) -> Result<(), BuildError> {
+    let written = postcard::to_slice(state, buffer).map_err(|error| BuildError(error.to_string()));
+    written.map(|_| ())
 }
 
 /// Decode a state.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
-use super::{BuildError, Item, Operator, Out, config, load, save};
+use super::{BuildError, Extent, Item, Operator, Out, Table, config, load, save};
 use crate::event::{EventId, Tag};
 use crate::registry::{
     DELIVERY_DROPPED, DELIVERY_DUPLICATED, DET_NONREPLAYABLE, DropReason,
@@ -26,36 +26,90 @@ impl Default for Remember {
     }
 }
 
+/// The last `max` ids.
+struct RecentIds {
+    max: usize,
+    known: HashSet<EventId>,
+    order: VecDeque<EventId>,
+    /// How many were added since the table was settled. At least as many as there are, if it never was.
+    unsettled: usize,
+}
+
+impl RecentIds {
+    fn new(max: usize) -> Self {
+        Self {
+            max,
+            known: HashSet::new(),
+            order: VecDeque::new(),
+            unsettled: usize::MAX,
+        }
+    }
+
+    /// Add an id, and return whether it is new.
+    fn add(&mut self, id: EventId) -> bool {
+        if !self.known.insert(id) {
+            return false;
+        }
+        self.order.push_back(id);
+        self.unsettled = self.unsettled.saturating_add(1);
+        if self.order.len() > self.max
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.known.remove(&oldest);
+        }
+        true
+    }
+}
+
+impl Table for RecentIds {
+    fn save(&self, extent: Extent) -> Result<Vec<u8>, BuildError> {
+        let kept = match extent {
+            Extent::Whole => 0,
+            Extent::Changes => self.order.len().saturating_sub(self.unsettled),
+        };
+        let added: Vec<_> = self.order.range(kept..).collect();
+        save(&(kept, added))
+    }
+
+    fn load(&mut self, layers: &[&[u8]]) -> Result<(), BuildError> {
+        let mut order = VecDeque::new();
+        for layer in layers {
+            let (kept, added): (usize, Vec<EventId>) = load(layer)?;
+            order.drain(..order.len().saturating_sub(kept));
+            order.extend(added);
+        }
+        *self = Self::new(self.max);
+        for id in order {
+            self.add(id);
+        }
+        Ok(())
+    }
+
+    fn settle(&mut self) {
+        self.unsettled = 0;
+    }
+}
+
 /// Drops events whose id is among the last `ids_max` ids.
 struct Dedupe {
-    ids_max: usize,
-    seen: HashSet<EventId>,
-    order: VecDeque<EventId>,
+    ids: RecentIds,
     duplicates: u64,
 }
 
 pub(super) fn dedupe(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let Remember { ids_max } = config(with)?;
     Ok(Box::new(Dedupe {
-        ids_max: ids_max.max(1),
-        seen: HashSet::new(),
-        order: VecDeque::new(),
+        ids: RecentIds::new(ids_max.max(1)),
         duplicates: 0,
     }))
 }
 
 impl Operator for Dedupe {
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
-        if !self.seen.insert(item.id) {
+        if !self.ids.add(item.id) {
             self.duplicates += 1;
             out.drop(DropReason::Coalesced, &item);
             return;
-        }
-        self.order.push_back(item.id);
-        if self.order.len() > self.ids_max
-            && let Some(oldest) = self.order.pop_front()
-        {
-            self.seen.remove(&oldest);
         }
         // The event is new, so it is not a duplicate.
         item.taints &= !DELIVERY_DUPLICATED;
@@ -64,18 +118,21 @@ impl Operator for Dedupe {
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         vec![
-            ("ids", self.order.len() as u64),
+            ("ids", self.ids.order.len() as u64),
             ("duplicates", self.duplicates),
         ]
     }
 
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.ids]
+    }
+
     fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&(&self.order, self.duplicates))
+        save(&self.duplicates)
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        (self.order, self.duplicates) = load(state)?;
-        self.seen = self.order.iter().copied().collect();
+        self.duplicates = load(state)?;
         Ok(())
     }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
-use super::{BuildError, Item, Operator, Out, config, load, save};
+use super::{BuildError, Item, Operator, Out, Table, config};
 use crate::registry::{DELIVERY_COALESCED, DELIVERY_SAMPLED, DropReason};
 
 /// For so many silent keys, `throttle` remembers that their next item follows dropped ones.
@@ -175,12 +175,8 @@ impl Operator for Hold {
         vec![("held", self.keys.len() as u64)]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.keys)
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.keys.replace(load(state)?)
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.keys]
     }
 }
 
@@ -232,13 +228,7 @@ impl Operator for Throttle {
         }
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&(&self.closed, &self.owed))
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        let (closed, owed) = load(state)?;
-        self.closed.replace(closed)?;
-        self.owed.replace(owed)
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.closed, &mut self.owed]
     }
 }

@@ -14,7 +14,7 @@ use serde_json::Value as Config;
 
 use super::keyed::{Key, Keyed};
 use super::scatter::{NUMBERED, WAYS_MAX};
-use super::{BuildError, Item, Operator, Out, config, load, save};
+use super::{BuildError, Item, Operator, Out, Table, config};
 use crate::registry::{DELIVERY_DROPPED, DropReason};
 use crate::value::Value;
 
@@ -192,12 +192,11 @@ impl Operator for Quorum {
         ]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.proposals)
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.proposals]
     }
 
-    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.proposals.replace(load(state)?)?;
+    fn load(&mut self, _state: &[u8]) -> Result<(), BuildError> {
         for entry in self.proposals.iter_mut() {
             for vote in &mut entry.state.votes {
                 vote.edge = 0; // the edges of another life are not ours

@@ -6,7 +6,7 @@ use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
 use super::literal::Literal;
-use super::{BuildError, Item, Operator, Out, Record, config, load, save};
+use super::{BuildError, Item, Operator, Out, Record, Table, config, load, save};
 
 const UNTIL: usize = 1;
 /// Maximum number of values for `start_with`.
@@ -83,14 +83,17 @@ impl Operator for Take {
         ]
     }
 
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.keys]
+    }
+
     fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&(&self.state, &self.keys))
+        save(&self.state)
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        let (taken, keys) = load(state)?;
-        self.state = taken;
-        self.keys.replace(keys)
+        self.state = load(state)?;
+        Ok(())
     }
 }
 

@@ -11,7 +11,8 @@ use serde_json::Value as Config;
 use super::keyed::{Key, Keyed, keys_default};
 use super::watermark::{Beat, Clock, TimeSettings, Watermark};
 use super::{
-    BuildError, Chunk, Column, Item, Operator, Out, Ran, Record, Upstream, config, load, save,
+    BuildError, Chunk, Column, Item, Operator, Out, Ran, Record, Table, Upstream, config, load,
+    save,
 };
 use crate::event::Tag;
 use crate::value::Value;
@@ -61,12 +62,8 @@ impl Operator for Carry {
         out.emit(item);
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.0)
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.0.replace(load(state)?)
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.0]
     }
 }
 
@@ -260,11 +257,7 @@ impl Operator for KeyResults {
         vec![("keys", self.latest.len() as u64)]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.latest)
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.latest.replace(load(state)?)
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.latest]
     }
 }

@@ -113,8 +113,8 @@ def test_the_commits_of_a_long_term_are_missed_and_stay_below_those_of_the_next_
         number = next_number(number, token)
         assert (commits_between(previous, number), commits_between(number, previous)) == (1, 0)
         assert 1 <= commits_between(before, number) <= commits
-        snapshots = commits // (CHANGES_MAX + 1)
-        assert number < next_number(0, token + snapshots + 1)
+        marks = commits // CHANGES_MAX
+        assert number < next_number(0, token + marks + 1)
 
 
 @pytest.mark.simulated

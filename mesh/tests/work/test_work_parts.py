@@ -45,10 +45,14 @@ class Host:
     def __init__(self, spec: TaskSpec) -> None:
         self.spec = spec
         self.clock = ManualClock(10**18)
-        self.parts: dict[str, bytes] = {}
+        self.journal = JournalState()
         self.out: dict[Route[Any], list[Event[Any]]] = {r: [] for r in spec.outputs}
         self.take_over()
         self.commit()
+
+    @property
+    def parts(self) -> dict[str, bytes]:
+        return self.journal.joined()
 
     def take_over(self) -> None:
         head = TaskHead.of(self.spec, self.parts, self.clock.now()[0])
@@ -57,7 +61,8 @@ class Host:
     def commit(self, after_s: float = 0.0) -> None:
         self.clock.advance(after_s)
         self.graph.advance()
-        self.parts, outputs = self.graph.capture(b"", Token("work", 1))
+        parts, outputs = self.graph.capture(b"", Token("work", 1), whole=False)
+        assert self.journal.apply(self.journal.change(1, self.journal.number + 1, parts, outputs))
         self.graph.task.committed(outputs)
         origin = self.graph.origin
         for r, events in self.out.items():
@@ -79,8 +84,8 @@ def test_a_record_after_a_later_claim_does_not_count() -> None:
     assert state.apply(JournalRecord("snapshot", 1, 1, {"a": b"1", "b": b"1"}))
     assert state.apply(JournalRecord("claim", 2))
     assert not state.apply(JournalRecord("snapshot", 1, 2, {"a": b"deposed"}))
-    assert state.apply(JournalRecord("change", 2, 2, state.changes({"a": b"1", "c": b"2"})))
-    assert not state.apply(JournalRecord("change", 2, 4, {"a": b"after a gap"}))
+    assert state.apply(state.change(2, 2, {"a": b"1", "c": b"2"}, []))
+    assert not state.apply(JournalRecord("change", 2, 4, {"a": b"after a gap"}, after=3))
     assert (state.parts, state.number, state.unreachable) == ({"a": b"1", "c": b"2"}, 2, 4)
 
 

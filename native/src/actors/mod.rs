@@ -3,6 +3,7 @@
 mod direct;
 mod done;
 mod leases;
+mod packing;
 mod step;
 mod tick;
 

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use meshfold_core::engine::Engine;
+use meshfold_core::operator::Operator;
 use meshfold_core::operator::inbox::{Cause, Emit, Phase, Verdict};
-use meshfold_core::operator::{Operator, load, save};
 use meshfold_core::payload::Payload;
 use pyo3::exceptions::PyValueError;
 use pyo3::gc::{PyTraverseError, PyVisit};
@@ -14,6 +14,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyString};
 
 use super::TickBase;
+use super::packing::{pack, unpack};
 use crate::graph::{GraphBase, State, locked};
 use crate::held::show;
 use crate::route::RouteBase;
@@ -426,17 +427,21 @@ impl StepBase {
         Ok(figures.into_iter().flatten().collect())
     }
 
-    /// Return the inputs of a tick as bytes, for a worker process.
+    /// Write the inputs of a tick, for a worker process, into the buffer that `room(size)` returns.
     #[staticmethod]
-    fn pack(tick: &TickBase) -> PyResult<Vec<u8>> {
-        let fields = (tick.cause, &tick.inputs, tick.refused, tick.failures);
-        save(&fields).map_err(|why| PyValueError::new_err(why.0))
+    fn pack(tick: &TickBase, room: &Bound<'_, PyAny>) -> PyResult<()> {
+        pack(
+            &(tick.cause, &tick.inputs, tick.refused, tick.failures),
+            room,
+        )
     }
 
     /// Return the tick that `pack` has packed.
-    fn unpack<'py>(slf: &Bound<'py, Self>, data: &[u8]) -> PyResult<Bound<'py, TickBase>> {
-        let (cause, inputs, refused, failures) =
-            load(data).map_err(|why| PyValueError::new_err(why.0))?;
+    fn unpack<'py>(
+        slf: &Bound<'py, Self>,
+        data: &Bound<'_, PyAny>,
+    ) -> PyResult<Bound<'py, TickBase>> {
+        let (cause, inputs, refused, failures) = unpack(data)?;
         Self::tick(
             slf,
             TickBase {
@@ -449,20 +454,21 @@ impl StepBase {
         )
     }
 
-    /// Return the results of a tick as bytes, and its state and pools if it has used them.
+    /// Write the results of a tick as `pack` does. Return its state and pools if it has used them.
     #[staticmethod]
-    fn pack_results(py: Python<'_>, tick: &TickBase) -> PyResult<(Vec<u8>, Option<Py<PyAny>>)> {
-        let results = save(&tick.results).map_err(|why| PyValueError::new_err(why.0))?;
-        Ok((
-            results,
-            tick.memory.as_ref().map(|memory| memory.clone_ref(py)),
-        ))
+    fn pack_results(tick: &TickBase, room: &Bound<'_, PyAny>) -> PyResult<Option<Py<PyAny>>> {
+        pack(&tick.results, room)?;
+        Ok((tick.memory.as_ref()).map(|memory| memory.clone_ref(room.py())))
     }
 
-    /// Give a tick what `pack_results` has returned in a worker process.
+    /// Give a tick what `pack_results` has written and returned in a worker process.
     #[staticmethod]
-    fn unpack_results(tick: &mut TickBase, data: &[u8], memory: Option<Py<PyAny>>) -> PyResult<()> {
-        tick.results = load(data).map_err(|why| PyValueError::new_err(why.0))?;
+    fn unpack_results(
+        tick: &mut TickBase,
+        data: &Bound<'_, PyAny>,
+        memory: Option<Py<PyAny>>,
+    ) -> PyResult<()> {
+        tick.results = unpack(data)?;
         tick.memory = memory;
         Ok(())
     }

@@ -7,7 +7,7 @@ use serde_json::Value as Config;
 
 use super::content::Content;
 use crate::operator::keyed::{Entry, Keyed, keys_default};
-use crate::operator::{BuildError, Fold, Item, Operator, Out, Trail, config, load, save};
+use crate::operator::{BuildError, Fold, Item, Operator, Out, Table, Trail, config, load, save};
 use crate::value::Value;
 
 #[derive(Deserialize)]
@@ -158,14 +158,16 @@ impl Operator for CountWindow {
         ]
     }
 
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.keys]
+    }
+
     fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&(&self.keys, self.arrived))
+        save(&self.arrived)
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        let (keys, arrived) = load(state)?;
-        self.keys.replace(keys)?;
-        self.arrived = arrived;
+        self.arrived = load(state)?;
         Ok(())
     }
 }

@@ -19,7 +19,7 @@ use crate::operator::chunk::{Chunk, Ran};
 use crate::operator::fold::Numbers;
 use crate::operator::keyed::{Key, Keyed};
 use crate::operator::watermark::{Beat, Clock, Watermark};
-use crate::operator::{BuildError, Item, Operator, Out, Upstream, load, save};
+use crate::operator::{BuildError, Item, Operator, Out, Table, Upstream, load, save};
 use crate::registry::DropReason;
 use crate::value::Value;
 
@@ -114,11 +114,9 @@ impl<P: Default> Default for Dated<P> {
     }
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-struct State<P: Panes> {
+#[derive(Default, Serialize, Deserialize)]
+struct State {
     watermark: Watermark,
-    #[serde(bound = "")]
-    keys: Keyed<Dated<P>>,
     late: u64,
     ahead: u64,
 }
@@ -138,7 +136,8 @@ pub(super) struct Windowed<P: Panes> {
     shows_bounds: bool,
     clock: Clock,
     items_max: usize,
-    state: State<P>,
+    state: State,
+    keys: Keyed<Dated<P>>,
     /// Keys by the watermark at which something may be due. So an event needs to check only its own key and those that
     /// are due.
     due: BTreeSet<(i64, Key)>,
@@ -155,19 +154,14 @@ impl<P: Panes> Windowed<P> {
         clock: Clock,
         limits: Limits,
     ) -> Self {
-        let state = State {
-            watermark: Watermark::default(),
-            keys: Keyed::new(limits.keys),
-            late: 0,
-            ahead: 0,
-        };
         Self {
             shape,
             content,
             shows_bounds,
             clock,
             items_max: limits.items.max(1),
-            state,
+            state: State::default(),
+            keys: Keyed::new(limits.keys),
             due: BTreeSet::new(),
             items: 0,
             passes_at: None,
@@ -203,7 +197,7 @@ impl<P: Panes> Windowed<P> {
             }
             // Time continues even if an item is dropped, because that makes room.
             Place::Window if self.items >= self.items_max => {
-                self.state.keys.lose(&key);
+                self.keys.lose(&key);
                 out.drop(DropReason::OverflowNewest, &item);
             }
             Place::Window => {
@@ -222,14 +216,14 @@ impl<P: Panes> Windowed<P> {
     }
 
     fn place(&self, key: &Key, time: i64, closed: Option<i64>) -> Place {
-        match self.state.keys.get(key) {
+        match self.keys.get(key) {
             Some(known) => known.state.panes.place(&self.shape, time, closed),
             None => P::default().place(&self.shape, time, closed),
         }
     }
 
     fn insert(&mut self, key: Key, item: Item, closed: Option<i64>, out: &mut Out) {
-        let panes = &mut self.state.keys.touch(&key).state.panes;
+        let panes = &mut self.keys.touch(&key).state.panes;
         for void in panes.insert(&self.shape, &self.content, item, closed) {
             // The next revision has the result of an empty window.
             let mut item = void.cause.made().with(self.content.nothing());
@@ -267,7 +261,7 @@ impl<P: Panes> Windowed<P> {
 
     /// Set when to check a key next. An earlier entry stays, which costs one unnecessary check.
     fn schedule(&mut self, key: Key) {
-        let Some(entry) = self.state.keys.get_mut(&key) else {
+        let Some(entry) = self.keys.get_mut(&key) else {
             return;
         };
         let next = entry.state.panes.next(&self.shape, self.clock.grace);
@@ -284,7 +278,7 @@ impl<P: Panes> Windowed<P> {
     /// If the maximum number of keys is reached, remove the one that was silent for the longest time. Its open windows
     /// fire now.
     fn make_room(&mut self, key: &Key, now: i64, out: &mut Out) {
-        let Some((gone, mut entry)) = self.state.keys.evict_for(key) else {
+        let Some((gone, mut entry)) = self.keys.evict_for(key) else {
             return;
         };
         self.items -= entry.state.panes.items();
@@ -325,7 +319,7 @@ impl<P: Panes> Windowed<P> {
             let Some((due, key)) = self.due.pop_first() else {
                 return;
             };
-            let Some(entry) = self.state.keys.get_mut(&key) else {
+            let Some(entry) = self.keys.get_mut(&key) else {
                 continue;
             };
             entry.state.due = nothing();
@@ -337,7 +331,7 @@ impl<P: Panes> Windowed<P> {
                 self.emit(pane, mark, now, out);
             }
             if next.is_none() {
-                self.state.keys.remove(&key);
+                self.keys.remove(&key);
             } else {
                 self.schedule(key);
             }
@@ -405,14 +399,18 @@ impl<P: Panes> Operator for Windowed<P> {
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         let mut gauges = vec![
-            ("partitions", self.state.keys.len() as u64),
+            ("partitions", self.keys.len() as u64),
             ("items", self.items as u64),
             ("late", self.state.late),
             ("ahead", self.state.ahead),
-            ("evicted", self.state.keys.evicted()),
+            ("evicted", self.keys.evicted()),
         ];
         gauges.extend(self.state.watermark.gauge());
         gauges
+    }
+
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.keys]
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {
@@ -420,16 +418,13 @@ impl<P: Panes> Operator for Windowed<P> {
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        let saved: State<P> = load(state)?;
-        let keys = &mut self.state.keys;
-        keys.replace(saved.keys)?;
+        self.state = load(state)?;
+        let keys = &self.keys;
         let known: Vec<Key> = keys.iter().map(|(key, _)| key.clone()).collect();
         self.items = keys
             .iter()
             .map(|(_, entry)| entry.state.panes.items())
             .sum();
-        self.state.watermark = saved.watermark;
-        (self.state.late, self.state.ahead) = (saved.late, saved.ahead);
         self.passes_at = self.passes_at.map(|_| i64::MIN);
         self.due.clear();
         for key in known {

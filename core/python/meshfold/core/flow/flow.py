@@ -142,7 +142,7 @@ class Flow:
         these events have their own limit: also `max_bytes`, but at most 64 MiB.
 
         :param history: number of events; 0: none
-        :param max_bytes: bytes of their payloads. None: no limit
+        :param max_bytes: bytes of their payloads. None: 128 MiB
         :param max_age: seconds. None: no limit
         """
         max_age = None if max_age is None else to_seconds(max_age, "max_age")

@@ -10,23 +10,32 @@ from __future__ import annotations
 import functools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from meshfold._native import OperatorInfo, checkpoint_rows, notes, operators
 from meshfold.core.errors import WiringError
+from meshfold.core.operators.layers import as_layer, layers_in
 from meshfold.core.operators.operator import Installed, folds_of, restore_operator, saved_routes_of
 from meshfold.core.operators.stage_shapes import realigned, shapes_of
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
 
-__all__ = ("GraphState", "capture_state", "named_operators", "restore_state")
-
-T = TypeVar("T")
+__all__ = (
+    "GraphState",
+    "capture_state",
+    "named_operators",
+    "numbered",
+    "restore_layers",
+    "restore_state",
+    "whole_layer",
+    "wiring_of",
+)
 
 #: The state of each operator, by its name.
 GraphState = dict[str, bytes]
+_PARTS: Final = msgspec.msgpack.Decoder(list[memoryview])
 
 
 def capture_state(graph: GraphBase, meanwhile: Callable[[], object] = int) -> GraphState:
@@ -41,13 +50,22 @@ def capture_state(graph: GraphBase, meanwhile: Callable[[], object] = int) -> Gr
     def functions(number: int) -> list[bytes]:
         once()
         folds = [fold.save() for fold in folds_of(graph, number)]
-        note = installed().get(number)
-        return [*folds, saved_routes_of(graph, note), msgspec.msgpack.encode(_shapes(note, len(folds)))]
+        return [*folds, *wiring_of(graph, number, installed().get(number))]
 
-    rows = checkpoint_rows(graph, functions)
+    rows = checkpoint_rows(graph, functions, set())
     once()
-    named = zip(_numbered(name for name, _ in rows), rows, strict=True)
-    return {name: msgspec.msgpack.encode(stages) for name, (_, stages) in named if any(stages[:-2])}
+    named = zip(numbered(row[1] for row in rows), rows, strict=True)
+    return {name: whole_layer(parts[:-2], parts[-2:]) for name, (_, _, parts) in named if any(parts[:-2])}
+
+
+def wiring_of(graph: GraphBase, number: int, note: object) -> list[bytes]:
+    """Return what a state must record of its operator: its routes with their schemas, and the shapes of its stages."""
+    return [saved_routes_of(graph, note), msgspec.msgpack.encode(_shapes(note, len(folds_of(graph, number))))]
+
+
+def whole_layer(parts: list[bytes], wiring: list[bytes]) -> bytes:
+    """Return the first layer of an operator's state. Later ones have only the parts."""
+    return as_layer(msgspec.msgpack.encode([*parts, *wiring]))
 
 
 def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
@@ -59,33 +77,38 @@ def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
     installed = named_operators(graph)
     for name, data in state.items():
         if name in installed:
-            number = installed[name].id
-            *parts, routes, shapes = _decoded(name, data, list[bytes])
-            present = _shapes(notes(graph).get(number), len(folds_of(graph, number)))
-            if present:
-                parts = realigned(name, parts, _decoded(name, shapes, list[str]), present)
-            restore_operator(graph, number, [*parts, routes])
+            restore_layers(graph, name, installed[name].id, data)
     return [name for name in state if name not in installed]
+
+
+def restore_layers(graph: GraphBase, name: str, number: int, state: bytes) -> bool:
+    """Give one operator its state. Return whether that was saved with the same wiring. Raises as `restore_state`."""
+    try:
+        first, *later = (_PARTS.decode(layer) for layer in layers_in(state))
+        *whole, routes, saved_shapes = first
+        parts = [b"".join(layers) for layers in zip(whole, *later, strict=True)]
+        shapes = msgspec.msgpack.decode(saved_shapes, type=list[str])
+    except (ValueError, msgspec.MsgspecError) as error:
+        raise WiringError(f"the saved state of {name} cannot be read: {error}", item=name) from None
+    note = notes(graph).get(number)
+    if present := _shapes(note, len(folds_of(graph, number))):
+        parts = realigned(name, parts, shapes, present)
+    restore_operator(graph, number, [*parts, bytes(routes)])
+    return [routes, saved_shapes] == wiring_of(graph, number, note)
 
 
 def named_operators(graph: GraphBase) -> dict[str, OperatorInfo]:
     """Return the installed operators by the names under which their state is saved."""
     installed = operators(graph)
-    return dict(zip(_numbered(info.name for info in installed), installed, strict=True))
+    return dict(zip(numbered(info.name for info in installed), installed, strict=True))
 
 
 def _shapes(note: object, folds: int) -> tuple[str, ...]:
     return shapes_of(note, folds) if isinstance(note, Installed) else ()
 
 
-def _decoded(name: str, data: bytes, kind: type[T]) -> T:
-    try:
-        return msgspec.msgpack.decode(data, type=kind)
-    except msgspec.MsgspecError as error:
-        raise WiringError(f"the saved state of {name} cannot be read: {error}", item=name) from None
-
-
-def _numbered(names: Iterable[str]) -> Iterator[str]:
+def numbered(names: Iterable[str]) -> Iterator[str]:
+    """Return the names under which the states of operators with these names are saved."""
     seen: Counter[str] = Counter()
     for name in names:
         seen[name] += 1

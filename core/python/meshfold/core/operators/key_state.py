@@ -193,11 +193,11 @@ class Process(Fold):
         if state._is_cleared:  # pyright: ignore[reportPrivateUsage]
             self._forget(key, rows)
         else:
-            self._states[key] = state.value, latest, state.timers
+            self._set(key, (state.value, latest, state.timers))
             self._schedule(key)
 
     def _forget(self, key: str | None, rows: list[_Row]) -> None:
-        self._states.pop(key, None)
+        self._remove(key)
         self._due.pop(key, None)
         self._retries.pop(key, None)
         rows.append((_FORGOTTEN, key, 0, None))
@@ -246,6 +246,7 @@ class Process(Fold):
             if key in self._states and time in self._states[key][2]:
                 self._fire(key, time, time, rows)
         self._states = {key: (kept, latest, ()) for key, (kept, latest, _) in self._states.items()}
+        self._changed = None
         self._retries.clear()
         self._schedule_all()
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 from meshfold.core.concurrency.async_functions import refuse_async
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Aggregate, Expr
+from meshfold.core.operators.layers import as_layer, layers_in
 
 if TYPE_CHECKING:
     from meshfold.core.model.route import Route
@@ -141,6 +142,8 @@ class Fold(ABC):
             ) from error
         self._type = type(initial)
         self._states: dict[str | None, Any] = {}
+        #: the keys whose state was set or removed since `settle`. None if that may be any
+        self._changed: dict[str | None, None] | None = None
         self.__qualname__ = getattr(step, "__qualname__", type(step).__name__)
 
     def fresh(self) -> Self:
@@ -151,15 +154,34 @@ class Fold(ABC):
     def __call__(self, *arguments: Any, **named: Any) -> Any:
         """Take what the stage before it gives: the key and the value, and what else the subclass needs."""
 
-    def save(self) -> bytes:
-        """Return the state as bytes.
+    def _set(self, key: str | None, state: Any) -> None:
+        self._states[key] = state
+        if self._changed is not None:
+            self._changed[key] = None
+
+    def _remove(self, key: str | None) -> None:
+        self._states.pop(key, None)
+        if self._changed is not None:
+            self._changed[key] = None
+
+    def settle(self) -> None:
+        """Note that the state is saved. Its next layer of changes begins here."""
+        self._changed = {}
+
+    def save(self, *, whole: bool = True) -> bytes:
+        """Return a layer of the state: all of it, or the keys that have changed since `settle`.
 
         :raises WiringError: if the state contains a value that could not be restored
         """
         from meshfold.core.operators.saved_state import save_state
 
+        states = self._states
+        removed = None
+        if not whole and self._changed is not None:
+            removed = [key for key in self._changed if key not in states]
+            states = {key: states[key] for key in self._changed if key in states}
         try:
-            return save_state(self._states, self._type)
+            return as_layer(save_state((removed, states), self._type))
         except TypeError as error:
             raise WiringError(
                 f"the state of {self.__qualname__} cannot be saved: {error}",
@@ -168,23 +190,27 @@ class Fold(ABC):
             ) from None
 
     def load(self, data: bytes) -> None:
-        """Replace the state by a saved one.
+        """Replace the state by that of some layers.
 
         :raises WiringError: if the bytes are not a saved state of this function; the state is unchanged
         """
         from meshfold.core.operators.saved_state import load_state
 
+        states: dict[str | None, Any] = {}
         try:
-            states = load_state(data, self._type)
-            if type(states) is not dict:
-                raise ValueError("it has no keys")
-        except ValueError as error:
+            for layer in layers_in(data):
+                removed, changed = load_state(bytes(layer), self._type)
+                for key in list(states) if removed is None else removed:
+                    states.pop(key, None)
+                states |= changed
+        except (ValueError, TypeError) as error:
             raise WiringError(
                 f"not a saved state of {self.__qualname__}: {error}",
                 fix="restore a checkpoint of the same function",
                 item="state",
             ) from None
         self._states = states
+        self._changed = None
 
 
 class Scan(Fold):
@@ -199,12 +225,10 @@ class Scan(Fold):
         return type(self)(self._step, self._initial, with_result=self._with_result)
 
     def __call__(self, key: str | None, value: Any) -> Any:
-        states = self._states
-        result = self._step(working_copy(states.get(key, self._initial)), value)
+        state = result = self._step(working_copy(self._states.get(key, self._initial)), value)
         if self._with_result:
-            states[key], result = result
-        else:
-            states[key] = result
+            state, result = result
+        self._set(key, state)
         return result
 
 

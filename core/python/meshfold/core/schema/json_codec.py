@@ -15,9 +15,10 @@ from collections.abc import Callable
 from typing import Any, get_args, get_type_hints, is_typeddict
 
 import msgspec
-from meshfold._native import check_json, plain_scalar
+from meshfold._native import RecordCodec, check_json, plain_scalar
 from meshfold.core.errors import SchemaMismatch
 from meshfold.core.schema.codec import Codec, Rows, finite, said
+from meshfold.core.schema.exact_types import Description, exact_type
 from meshfold.core.schema.json_shape import Shape, alternatives, normal_form
 
 __all__ = ("JsonCodec", "json_codec", "untyped_json")
@@ -27,6 +28,7 @@ class JsonCodec:
     """The encoder, decoder and shape of one type.
 
     :param given: the JSON Schema that the type's library makes; without a type, the normal form itself
+    :param exact: describes the values that need no check after `write`
     """
 
     def __init__(
@@ -36,7 +38,10 @@ class JsonCodec:
         write: Callable[[Any], bytes],
         read: Callable[[bytes], Any],
         builtins: Callable[[Any], Any],
+        exact: Description | None = None,
     ) -> None:
+        #: what routes try first. It leaves unusual values and all errors to `encode` and `decode`
+        self.records = RecordCodec(exact, write, read)
         self.shape = given if declared is None else normal_form(given)
         #: whether the type refuses a field that it does not have
         self.is_closed = declared is not None and _is_closed(given)
@@ -112,7 +117,7 @@ def json_codec(of: Any) -> Codec:
             expected="a structured type",
             found=repr(of),
         ) from None
-    return JsonCodec(of, shape, _ENCODER.encode, decoder.decode, _builtins)
+    return JsonCodec(of, shape, _ENCODER.encode, decoder.decode, _builtins, exact_type(of))
 
 
 def untyped_json(shape: dict[str, Any]) -> Codec:

@@ -30,11 +30,7 @@ impl<P: Panes> Windowed<P> {
         if self.state.watermark.is_set_back(&self.clock, now, wall) {
             return Ran::Alone(chunk.len(), chunk);
         }
-        let known = self
-            .state
-            .keys
-            .get(&None)
-            .is_some_and(|known| known.mark == 0);
+        let known = self.keys.get(&None).is_some_and(|known| known.mark == 0);
         let source = self.clock.source_of(first.id).unwrap_or(first.id);
         let watermark = &self.state.watermark;
         if !known || !(self.clock.watermark || watermark.is_steady(&self.clock, &source, now)) {
@@ -62,7 +58,7 @@ impl<P: Panes> Windowed<P> {
             ingests: chunk.ingests.clone(),
             steps: chunk.steps(),
         };
-        let panes = &mut self.state.keys.touch(&None).state.panes;
+        let panes = &mut self.keys.touch(&None).state.panes;
         insert(panes, &self.shape, &self.content, &chunk, &numbers);
         self.items += held;
         self.schedule(None);

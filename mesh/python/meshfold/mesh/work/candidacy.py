@@ -18,11 +18,12 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import InputProgress, TaskProgress
 from meshfold.mesh.store import DurableLog, Position
-from meshfold.mesh.work.journal import TaskJournal
+from meshfold.mesh.work.journal import LARGE_STATE_BYTES, TaskJournal
 from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.records import JournalState, commits_between
 from meshfold.mesh.work.roster import Roster, TaskReport
+from meshfold.mesh.work.standby import Standby
 from meshfold.mesh.work.step_runner import StepRunner
 from meshfold.mesh.work.task import TaskSpec
 from meshfold.mesh.work.task_graph import TaskGraph, TaskHead
@@ -88,8 +89,7 @@ class Candidacy:
         self._started = started
         self.spec = spec
         self.term: Term | None = None
-        #: the last commit of this node, until another node has a later one
-        self._memory = JournalState()
+        self._standby = Standby(log, spec.name.journal)
         self._behind_since: float | None = None
         self._turns = turns
         self._is_alone = is_alone
@@ -103,7 +103,7 @@ class Candidacy:
 
     async def load(self) -> None:
         """Remember the last commit of an earlier run of this node. Raises as `LocalCopy.load`."""
-        self._memory = await self._copy.load()
+        self._standby.memory = await self._copy.load()
 
     def report(self) -> TaskReport:
         """Return what the other candidates should know."""
@@ -115,14 +115,20 @@ class Candidacy:
         if term is not None:
             if term.counters.get("missed", 0) > self._missed_before:
                 self._report_missed()
+            is_large = self._standby.memory.size_bytes > LARGE_STATE_BYTES
+            token = term.lease.token.number
             return TaskReport(
-                term.lease.token.number, self._memory.number, False, term.counters, self._is_outdated
+                token, self._standby.memory.number, False, term.counters, self._is_outdated, is_large
             )
-        if self._memory.number < self._roster.highest[task]:
-            self._memory = JournalState()
-        if self._roster.holder(task) is not None:
+        if self._standby.memory.number < self._roster.highest[task]:
+            self._standby.memory = JournalState()
+        if (holder := self._roster.holder(task)) is not None:
             self._behind_since = None
-        return TaskReport(0, self._memory.number, self._behind_since is not None, {}, self._is_outdated)
+            if holder[1].is_large and holder[0] != self._me.name:
+                self._standby.follow()
+        return TaskReport(
+            0, self._standby.memory.number, self._behind_since is not None, {}, self._is_outdated
+        )
 
     def _report_missed(self) -> None:
         name = self.spec.name
@@ -135,14 +141,14 @@ class Candidacy:
 
     def progress(self) -> TaskProgress | None:
         """Return how far the last commit of this node has read. None if that is not known. Raises as `TaskHead.of`."""
-        head = TaskHead.of(self.spec, self._memory.parts, 0)
+        head = TaskHead.of(self.spec, self._standby.memory.parts, 0)
         position = Position.decode(head.position) if head.position else Position()
         inputs: list[InputProgress] = []
         for route in self.spec.inputs:
             if (passed := position.finished(route)) is None:
                 return None
             inputs.append(InputProgress(route.address, passed.generation, passed.events))
-        return TaskProgress(self.spec.name.journal.address, self._memory.number, inputs)
+        return TaskProgress(self.spec.name.journal.address, self._standby.memory.number, inputs)
 
     async def run(self) -> None:
         """Campaign and lead until cancelled, or until an error that only a change of the program can end."""
@@ -150,7 +156,7 @@ class Candidacy:
         try:
             while True:
                 try:
-                    await self._lead(await self._candidate.campaign())
+                    await self._lead(await self._standby.wait_for(self._candidate.campaign()))
                 except (Fenced, NotLeader) as error:
                     _log.info("%s", error)
                     await asyncio.sleep(DEPOSED_S)
@@ -161,6 +167,7 @@ class Candidacy:
                     await asyncio.sleep(pause_s)
         finally:
             self._scope.clear(election)
+            await self._standby.close()
 
     def _pause_after(self, error: MeshfoldError) -> float:
         """Return the seconds until the next attempt. Raise the error if the work is to fail on this node."""
@@ -192,15 +199,16 @@ class Candidacy:
     async def _serve(self, lease: Lease) -> None:
         spec = self.spec
         log = self._log
-        generation = await log.generation(spec.name.journal)
-        async with log.follow([spec.name.journal]) as records:
+        records = await self._standby.take_reader()
+        generation = records.generation
+        async with records.follower:
             journal = TaskJournal(log, records, spec, lease, self._copy)
             head = await self._restore(journal)
-            graph = TaskGraph(spec, head, journal.state.parts, self._me.clock.physical, self._counters_of)
+            graph = TaskGraph(spec, head, journal.state.joined(), self._me.clock.physical, self._counters_of)
             again = graph.task.store_lost() if head.generation != generation else []
             head.generation = generation
             async with graph.graph, log.follow(spec.inputs, head.position_in(spec.inputs)) as follower:
-                self._memory = journal.state
+                self._standby.memory = journal.state
                 inputs = TaskInputs(spec, log, follower, graph, self._me.clock, self._records.refusals.reject)
                 runner = StepRunner(self._scope, self._turns, graph, inputs, self._judge_trial(head, journal))
                 self.term = Term(
@@ -231,10 +239,12 @@ class Candidacy:
         reported = self._roster.highest[self.spec.name.task]
         await journal.claim()
         state = journal.state
-        memory = self._memory
+        memory = self._standby.memory
         if memory.number > state.number:
             state.number = memory.number
-            state.parts = memory.parts
+            state.parts = memory.joined()
+            state.appended = {}
+            journal.request_snapshot()
             state.outputs = memory.outputs
         head = TaskHead.of(self.spec, state.parts, self._me.clock.physical.now()[0])
         highest = max(reported, state.unreachable, journal.mark)
@@ -246,6 +256,7 @@ class Candidacy:
             head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + lost
             state.number = highest
             state.outputs = []
+            journal.request_snapshot()
         self._behind_since = None
         return head
 

@@ -5,28 +5,31 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Mapping
 from typing import Final
 
 import msgspec
+from msgspec import structs
 
 from meshfold.consensus import Lease
 from meshfold.core.errors import Fenced, StoreDamaged, TooLarge
 from meshfold.mesh.live.batch import Batch
-from meshfold.mesh.store import DurableLog, Follower, Origin, Sections
+from meshfold.mesh.store import DurableLog, Origin, Sections
+from meshfold.mesh.work.journal_reader import JournalReader
 from meshfold.mesh.work.local_copy import LocalCopy
-from meshfold.mesh.work.records import JournalRecord, JournalState, OutputBatch, next_number
+from meshfold.mesh.work.records import JournalRecord, JournalState, OutputBatch, SavedParts, next_number
 from meshfold.mesh.work.task import TaskSpec
 
-__all__ = ("TaskJournal", "journal_bytes")
+__all__ = ("LARGE_STATE_BYTES", "TaskJournal", "journal_bytes")
 
 #: Seconds after which a stored record counts as lost, if the broker has nothing more to deliver.
 READ_S: Final = 5.0
 #: Records in a row that may be lost before the term ends.
 ATTEMPTS_MAX: Final = 4
-#: A snapshot follows after so many commits, or so many bytes if the state is smaller. This bounds the time of a takeover.
+#: A snapshot follows after so many commits or bytes, but not before the changes are as large as the state.
 CHANGES_MAX: Final = 128
 CHANGES_BYTES: Final = 1024 * 1024
+#: Standbys follow the journal of a larger state, and its terms do not begin with a snapshot.
+LARGE_STATE_BYTES: Final = 1024 * 1024
 #: The state is to blame for a commit that is too large if it takes these parts of `state_bytes`, now and in the last commit.
 #: Otherwise the step is: by its outputs, or by what it has added.
 STATE_PART: Final = 0.9
@@ -38,38 +41,47 @@ def journal_bytes(spec: TaskSpec) -> int:
     return 4 * spec.state_bytes + CHANGES_BYTES
 
 
-def _size_of(parts: Mapping[str, bytes]) -> int:
-    return sum(len(name) + len(data) for name, data in parts.items())
-
-
 class TaskJournal:
-    """Writes records, and reads each of them back.
-
-    :param follower: reads the journal from its first record
-    """
+    """Writes records, and reads each of them back."""
 
     def __init__(
-        self, log: DurableLog, follower: Follower, spec: TaskSpec, lease: Lease, copy: LocalCopy
+        self, log: DurableLog, reader: JournalReader, spec: TaskSpec, lease: Lease, copy: LocalCopy
     ) -> None:
         self._log = log
-        self._follower = follower
+        self._reader = reader
+        self._follower = reader.follower
         self._spec = spec
         self._lease = lease
         self._copy = copy
         self._route = spec.name.journal
         self._origin = Origin.logical(spec.name.election.encode(), os.urandom(8))
         self._written = 0
-        self._changes = CHANGES_MAX
-        self._changes_bytes = 0
-        self.state = JournalState()
-        #: where the last snapshot is in the store, and its number; earlier records are not needed
-        self.snapshot_seq = self.snapshot_number = 0
+        self._needs_snapshot = False
+        self._unmarked = 0
+        #: the bytes of the parts that the last commit has whole
+        self._whole_bytes = 0
+        #: where the last snapshot of this term is in the store; earlier records are not needed
+        self.snapshot_seq = 0
+        #: a commit of which the voters should know: each snapshot, and one of every `CHANGES_MAX`
+        self.next_mark = 0
+
+    @property
+    def state(self) -> JournalState:
+        """The last commit."""
+        return self._reader.state
 
     @property
     def mark(self) -> int:
-        """The number of the last snapshot that the voters know of, after `claim`."""
+        """The number of the last commit that the voters knew of when reading began, after `claim`."""
         known = self._follower.entries.following.routes.get(self._route.address)
         return 0 if known is None else known.mark
+
+    @property
+    def wants_snapshot(self) -> bool:
+        """Whether the next commit will be a snapshot, so that it should have no increments."""
+        reader = self._reader
+        has_many = reader.changes >= CHANGES_MAX or reader.changes_bytes >= CHANGES_BYTES
+        return self._needs_snapshot or (has_many and reader.changes_bytes >= self._whole_bytes)
 
     async def claim(self) -> None:
         """Fence all earlier terms, and read what they have committed.
@@ -80,44 +92,61 @@ class TaskJournal:
         # Read first: a node that cannot must not fill the journal with claims, which would push the state out.
         async for batch in self._follower.backlog():
             self._apply(batch)
+        self._check_fence()
         for _ in range(ATTEMPTS_MAX):
             if await self._write(JournalRecord("claim", self._lease.token.number)):
+                self._whole_bytes = self.state.sizes(self.state.parts)[0]
+                self._needs_snapshot = self.state.size_bytes <= LARGE_STATE_BYTES
                 return
         raise self._not_kept()
 
     def request_snapshot(self) -> None:
         """Make the next commit a snapshot."""
-        self._changes = CHANGES_MAX
+        self._needs_snapshot = True
 
-    async def commit(self, parts: dict[str, bytes], outputs: list[OutputBatch]) -> None:
+    def takes_increments(self, parts: SavedParts) -> bool:
+        """Whether the increments among these parts leave room for outputs. They may take half of what the whole parts leave."""
+        whole, appended = self.state.sizes(parts)
+        return not appended or appended <= (self._spec.state_bytes - whole) // 2
+
+    async def commit(self, parts: SavedParts, outputs: list[OutputBatch]) -> None:
         """Store a state with its outputs, in one write. When this returns, every later term finds them. Raises as `claim`.
 
         :raises TooLarge: if they exceed `state_bytes`
         """
-        size = _size_of(parts)
-        self._check_size(size, sum(len(output.meta) + len(output.payload) for output in outputs))
+        size, appended = self.state.sizes(parts)
+        self._check_size(size + appended, sum(len(output.meta) + len(output.payload) for output in outputs))
         token = self._lease.token.number
         first = next_number(self.state.number, token)
+        make = self.state.snapshot if self.wants_snapshot else self.state.change
+        record = make(token, first, parts, outputs)
+        self._needs_snapshot = False
+        self._whole_bytes = size
         for number in range(first, first + ATTEMPTS_MAX):
-            if self._changes < CHANGES_MAX and self._changes_bytes < max(size, CHANGES_BYTES):
-                if await self._write(
-                    JournalRecord("change", token, number, self.state.changes(parts), outputs)
-                ):
-                    return
-                self.request_snapshot()
-            elif seq := await self._write(JournalRecord("snapshot", token, number, dict(parts), outputs)):
-                self.snapshot_seq = seq
-                self.snapshot_number = number
-                self._changes = 0
-                self._changes_bytes = 0
+            if seq := await self._write(structs.replace(record, number=number)):
+                self._note_commit(record.kind, seq)
                 return
+            if record.kind == "change":
+                # If the change has counted after all, its increments must not be appended again.
+                has_counted = self.state.number == first
+                record = self.state.snapshot(
+                    token, first, self.state.joined() if has_counted else parts, outputs
+                )
         raise self._not_kept()
+
+    def _note_commit(self, kind: str, seq: int) -> None:
+        self._unmarked += 1
+        if kind == "snapshot":
+            self.snapshot_seq = seq
+        if kind == "snapshot" or self._unmarked >= CHANGES_MAX:
+            self.next_mark = self.state.number
+            self._unmarked = 0
 
     def _check_size(self, state_bytes: int, output_bytes: int) -> None:
         size = state_bytes + output_bytes
         limit = self._spec.state_bytes
         if size > limit:
-            was_large = _size_of(self.state.parts) >= limit * EARLIER_STATE_PART
+            was_large = self.state.size_bytes >= limit * EARLIER_STATE_PART
             raise TooLarge(
                 f"the state and outputs of {self._spec.name.election} have {size} bytes, above {limit}",
                 fix="raise state_bytes; the work then continues from its last commit",
@@ -136,14 +165,12 @@ class TaskJournal:
         self._lease.check()
         data = msgspec.msgpack.encode(record)
         self._written += 1
-        self._changes += 1
-        self._changes_bytes += len(data)
         with contextlib.suppress(StoreDamaged):
             batch = Sections(self._written, 1, b"", data)
             seq = await self._log.append(self._route, batch, origin=self._origin, token=record.token)
             if await self._read_back():
                 if record.kind != "claim":
-                    await self._copy.add(record, self.state)
+                    await self._copy.add(record, data, self.state)
                 return seq
         return 0
 
@@ -158,10 +185,11 @@ class TaskJournal:
         return False
 
     def _apply(self, batch: Batch) -> bool:
-        try:
-            counts = self.state.apply(msgspec.msgpack.decode(batch.payload or b"", type=JournalRecord))
-        except msgspec.MsgspecError:
-            return False  # Not a record, for any term. If it was a commit, the next one is unreachable.
+        counts = self._reader.apply(batch)
+        self._check_fence()
+        return counts
+
+    def _check_fence(self) -> None:
         if self.state.token > (token := self._lease.token).number:
             raise Fenced(
                 f"another node has taken over {token.election}",
@@ -169,4 +197,3 @@ class TaskJournal:
                 token=token.number,
                 highest=self.state.token,
             )
-        return counts

@@ -25,6 +25,7 @@ from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.dead_letters import dead_bytes_within
 from meshfold.mesh.work.packed import convert_event, described, split_described
 from meshfold.mesh.work.program import SavedOperators
+from meshfold.mesh.work.records import SavedParts
 from meshfold.mesh.work.task import Clearing, Task, TaskContext, TaskSpec
 from meshfold.security.capability import pattern_overlap
 
@@ -178,13 +179,13 @@ class OperatorsTask(Task):
         """Save no operator any more."""
         self._is_cleared = True
 
-    def save(self) -> dict[str, bytes]:
+    def save(self, *, whole: bool) -> SavedParts:
         """Return the state.
 
         :raises WiringError: if an operator's state cannot be saved, or events were published that would reach nobody
         """
         graph = self._graph
-        parts = self._operators.save()
+        parts = self._operators.save(whole=whole)
         for route in known_routes(graph):
             if route in self._routes and (event := graph.latest(route)) is not None:
                 if event.payload_size <= LATEST_BYTES_MAX and not route.placeholders:

@@ -17,7 +17,8 @@ from meshfold._native import wall_ns
 from meshfold.core import Graph
 from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold.core.logs import get_logger
-from meshfold.core.operators.graph_state import capture_state, named_operators, restore_state
+from meshfold.core.operators.graph_state import named_operators
+from meshfold.core.operators.state_changes import Increment, StateChanges
 
 __all__ = ("SavedOperators",)
 
@@ -47,6 +48,7 @@ class SavedOperators:
     def __init__(self, graph: Graph, saved: Mapping[str, bytes], *, afresh: bool) -> None:
         self._graph = graph
         self._afresh = afresh
+        self._changes = StateChanges(graph)
         #: how many states were dropped because they did not fit
         self.dropped = 0
         self._known = {
@@ -67,7 +69,7 @@ class SavedOperators:
     def _restore(self, name: str, data: bytes) -> bool:
         """Return whether this version has the operator."""
         try:
-            return not restore_state(self._graph, {name: data})
+            return self._changes.restore(name, data)
         except (WiringError, SchemaMismatch, DecodeError) as error:
             self._drop_or_refuse(name, error.what, error)
             return True
@@ -99,7 +101,7 @@ class SavedOperators:
             raise SchemaMismatch(what, fix=fix, **cause.fields) from None
         raise WiringError(what, fix=fix, item=name) from None
 
-    def save(self) -> dict[str, bytes]:
-        """Return the parts of the state. Raises as `capture_state`."""
-        parts = {_OPERATOR + name: data for name, data in capture_state(self._graph).items()}
+    def save(self, *, whole: bool) -> dict[str, bytes | Increment]:
+        """Return the parts of the state. Takes and raises what `StateChanges.capture` does."""
+        parts = {_OPERATOR + name: data for name, data in self._changes.capture(whole=whole).items()}
         return {**self._absent, **parts, _PROGRAM: self._program}

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-__all__ = ("JournalRecord", "JournalState", "OutputBatch", "commits_between", "next_number")
+from meshfold.core.operators.state_changes import Increment
+
+__all__ = ("JournalRecord", "JournalState", "OutputBatch", "SavedParts", "commits_between", "next_number")
+
+#: A state in named parts. An increment is appended to the part of the last commit.
+SavedParts: TypeAlias = Mapping[str, bytes | Increment]
 
 #: The numbers of a term begin at its token times this. So they are above those of earlier terms, even of lost ones.
-#: A term may have more commits: tokens are indexes of the control log, which gets an entry for each snapshot, and snapshots are
+#: A term may have more commits: tokens are indexes of the control log, which gets an entry for each mark, and marks are
 #: far fewer commits apart. After restores a token has up to 49 bits, and the product must fit into 63.
 TERM_COMMITS: Final = 1 << 12
 
@@ -46,6 +52,9 @@ class JournalRecord(msgspec.Struct, array_like=True, frozen=True):
     #: None removes a part
     parts: dict[str, bytes | None] = {}
     outputs: list[OutputBatch] = []
+    #: of a change: the number of the commit before it, and the bytes to append to parts
+    after: int = 0
+    increments: dict[str, bytes] = {}
 
 
 @dataclass(slots=True)
@@ -55,7 +64,9 @@ class JournalState:
     #: the highest token so far
     token: int = 0
     number: int = 0
+    #: each part as it was last written whole, and what was appended to it since
     parts: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    appended: dict[str, bytearray] = field(default_factory=dict[str, bytearray])
     outputs: list[OutputBatch] = field(default_factory=list[OutputBatch])
     #: the highest number of a commit that could not be applied, because one before it is missing
     unreachable: int = 0
@@ -69,16 +80,64 @@ class JournalState:
             return True
         if record.number <= self.number:
             return False
-        if record.kind == "change" and record.number != self.number + 1:
+        if record.kind == "change" and record.after != self.number:
             self.unreachable = max(self.unreachable, record.number)
             return False
-        parts = record.parts if record.kind == "snapshot" else {**self.parts, **record.parts}
-        self.parts = {name: data for name, data in parts.items() if data is not None}
+        if record.kind == "snapshot":
+            self.parts = {}
+            self.appended = {}
+        for name, data in record.parts.items():
+            self.appended.pop(name, None)
+            if data is None:
+                self.parts.pop(name, None)
+            else:
+                self.parts[name] = data
+        for name, increment in record.increments.items():
+            self.appended.setdefault(name, bytearray()).extend(increment)
         self.number = record.number
         self.outputs = record.outputs
         return True
 
-    def changes(self, parts: dict[str, bytes]) -> dict[str, bytes | None]:
-        """Return what a record must contain so that the state has these parts."""
-        names = self.parts | parts
-        return {name: parts.get(name) for name in names if parts.get(name) != self.parts.get(name)}
+    @property
+    def size_bytes(self) -> int:
+        """The bytes of all parts, with what was appended."""
+        return sum(map(len, self.parts.values())) + sum(map(len, self.appended.values()))
+
+    def joined(self) -> dict[str, bytes]:
+        """Return each part with what was appended to it."""
+        return {name: data + self.appended.get(name, b"") for name, data in self.parts.items()}
+
+    def sizes(self, parts: SavedParts) -> tuple[int, int]:
+        """Return the bytes of whole parts, and the appended bytes, that the state would have with these parts."""
+        whole = appended = 0
+        for name, part in parts.items():
+            if isinstance(part, Increment):
+                whole += len(name) + len(self.parts[name])
+                appended += len(self.appended.get(name, b"")) + len(part.data)
+            else:
+                whole += len(name) + len(part)
+        return whole, appended
+
+    def change(self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]) -> JournalRecord:
+        """Return the record after which the state has these parts. It has only those that differ."""
+        changed: dict[str, bytes | None] = {name: None for name in self.parts if name not in parts}
+        increments: dict[str, bytes] = {}
+        for name, part in parts.items():
+            if not isinstance(part, Increment):
+                if name in self.appended or part != self.parts.get(name):
+                    changed[name] = part
+            elif part.data:
+                increments[name] = part.data
+        return JournalRecord("change", token, number, changed, outputs, self.number, increments)
+
+    def snapshot(
+        self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]
+    ) -> JournalRecord:
+        """Return a record with the same effect that needs no earlier one."""
+        whole: dict[str, bytes | None] = {
+            name: b"".join((self.parts[name], self.appended.get(name, b""), part.data))
+            if isinstance(part, Increment)
+            else part
+            for name, part in parts.items()
+        }
+        return JournalRecord("snapshot", token, number, whole, outputs)

@@ -36,6 +36,8 @@ class TaskReport(msgspec.Struct, array_like=True, frozen=True):
     counters: dict[str, int]
     #: whether it waits before an event that only another version of the program can use
     outdated: bool = False
+    #: whether it runs the task with a state so large that standbys should follow the journal
+    is_large: bool = False
 
 
 class Roster:

@@ -287,7 +287,7 @@ class _Shuffle(Task):
             self._context.counters["no_key"] += missing
         return parts
 
-    def save(self) -> dict[str, bytes]:
+    def save(self, *, whole: bool) -> dict[str, bytes]:
         self._uncommitted = 0
         self._saved = list(self._sent)
         offsets = msgspec.msgpack.encode(_Offsets(self._sent, self._done, self._barrier))

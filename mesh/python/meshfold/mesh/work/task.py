@@ -12,7 +12,7 @@ from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import SchemaMismatch, WiringError
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.dead_letters import DeadLetters
-from meshfold.mesh.work.records import OutputBatch
+from meshfold.mesh.work.records import OutputBatch, SavedParts
 
 __all__ = (
     "FRAME_BYTES",
@@ -71,8 +71,11 @@ class Task(ABC):
         """Process the next events of an input."""
 
     @abstractmethod
-    def save(self) -> dict[str, bytes]:
-        """Return the state in named parts. Only parts that have changed are written."""
+    def save(self, *, whole: bool) -> SavedParts:
+        """Return the state in named parts. Only parts that have changed are written.
+
+        :param whole: return no increments
+        """
 
     @abstractmethod
     def clear(self, clearing: Clearing) -> None:

@@ -18,7 +18,7 @@ from meshfold.core.ports import Clock
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store import Origin, Position
 from meshfold.mesh.work.dead_letters import DeadLetters
-from meshfold.mesh.work.records import OutputBatch
+from meshfold.mesh.work.records import OutputBatch, SavedParts
 from meshfold.mesh.work.step_planner import Trial
 from meshfold.mesh.work.task import Clearing, TaskContext, TaskSpec
 
@@ -127,7 +127,8 @@ class TaskGraph:
         self.counters = Counter(head.counters)
         self.dead = DeadLetters((*spec.inputs, *spec.routes), saved, spec.dead_bytes)
         #: bytes for the outputs of one step. A commit is due when they are used, so it has at most twice as many
-        self.room_bytes = max(0, spec.state_bytes - sum(map(len, saved.values()))) // 4
+        self.room_bytes = 0
+        self.leave_room(sum(map(len, saved.values())))
         #: the mean size of an event in the last commit that had some, by route
         self._event_bytes = dict.fromkeys(spec.outputs, UNKNOWN_EVENT_BYTES)
         self._clock.step()
@@ -183,13 +184,18 @@ class TaskGraph:
         due = [at for at in (self.graph.advance(), self.task.advance()) if at is not None]
         return (min(due) - now_ns) / 1e9 if due else None
 
-    def capture(self, position: bytes, token: Token) -> tuple[dict[str, bytes], list[OutputBatch]]:
+    def leave_room(self, state_bytes: int) -> None:
+        """Note how large the state is, without increments."""
+        self.room_bytes = max(0, self.spec.state_bytes - state_bytes) // 4
+
+    def capture(self, position: bytes, token: Token, *, whole: bool) -> tuple[SavedParts, list[OutputBatch]]:
         """Return the state, and take the outputs that belong to it.
 
+        :param whole: return no increments
         :raises TooLarge: if there were too many outputs
         :raises WiringError: if the state cannot be saved
         """
-        parts = self.task.save()
+        parts = self.task.save(whole=whole)
         head = self.head
         outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap, token)]
         head.steady_ns = self._clock.now()[1]
@@ -198,9 +204,7 @@ class TaskGraph:
         # The numbers of routes that only another version has are kept for it.
         routes = (route for route in known_routes(self.graph) if self._is_numbered(route))
         head.numbers = head.numbers | {route.address: published(self.graph, route) for route in routes}
-        parts = {**parts, **self.dead.parts, _HEAD: msgspec.msgpack.encode(head)}
-        self.room_bytes = max(0, self.spec.state_bytes - sum(map(len, parts.values()))) // 4
-        return parts, outputs
+        return {**parts, **self.dead.parts, _HEAD: msgspec.msgpack.encode(head)}, outputs
 
     def _is_numbered(self, route: Route[Any]) -> bool:
         """The matches of an input with placeholders come last in the graph, and no saved value refers to them."""
@@ -210,7 +214,7 @@ class TaskGraph:
     def _drain(self, route: Route[Any], tap: Tap, token: Token) -> list[OutputBatch]:
         if tap.counters().dropped:
             raise TooLarge(
-                f"{self.spec.name.work} published more than {OUTPUT_EVENTS_MAX} events on {route.text} at once",
+                f"{self.spec.name.work} published more than {OUTPUT_EVENTS_MAX} events, or 128 MiB, on {route.text} at once",
                 fix="emit fewer events for each input",
                 item=route.text,
                 because="step",

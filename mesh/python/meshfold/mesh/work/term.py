@@ -17,7 +17,7 @@ from meshfold.mesh.store import DurableLog, Position
 from meshfold.mesh.store.entry import EntryHeader
 from meshfold.mesh.work.journal import TaskJournal
 from meshfold.mesh.work.outputs import Outputs
-from meshfold.mesh.work.records import OutputBatch
+from meshfold.mesh.work.records import OutputBatch, SavedParts
 from meshfold.mesh.work.step_runner import StepRunner
 from meshfold.mesh.work.task import Task, TaskSpec
 from meshfold.mesh.work.task_graph import TaskGraph
@@ -213,7 +213,7 @@ class Term:
         # Nothing is awaited here, so position, state and outputs are of the same moment.
         hurries = self._is_full() or self._runner.is_on_trial or self._runner.has_stopped
         position = self.inputs.position() if self._moved_to is None else self._moved_to
-        parts, outputs = self.state.capture(position.encode(), self.lease.token)
+        parts, outputs = self._capture(position.encode())
         counters = dict(self.state.counters)
         waiting = len(self._waiting)
         read_seq = self.inputs.done_seq
@@ -236,6 +236,16 @@ class Term:
         self._trimmer.committed(read_seq, read_bytes)
         await asyncio.sleep(0 if hurries else began + self.spec.commit_s - loop.time())
 
+    def _capture(self, position: bytes) -> tuple[SavedParts, list[OutputBatch]]:
+        journal = self._journal
+        parts, outputs = self.state.capture(position, self.lease.token, whole=journal.wants_snapshot)
+        if not journal.takes_increments(parts):
+            journal.request_snapshot()
+            parts, more = self.state.capture(position, self.lease.token, whole=True)
+            outputs += more
+        self.state.leave_room(journal.state.sizes(parts)[0])
+        return parts, outputs
+
     async def _publish(self, outputs: list[OutputBatch]) -> None:
         routes = {route.address: route for route in self.spec.outputs}
         for output in outputs:
@@ -257,13 +267,13 @@ class Term:
                     await self._log.append(routes[output.address], again, origin=origin, token=token)
 
     async def _watch_store(self) -> None:
-        """Write a snapshot when keys are rotated, so that no successor needs old ones. Return if the broker has lost data."""
+        """Write a snapshot with the keys of this term, and when they are rotated, so that no successor needs old ones. Return if the broker has lost data."""
         route = self.spec.name.journal
         keys = None
         while True:
             before = keys
             keys = self._keyring.epochs.vector(route.addr.tokens, self._me.clock.now_ms())
-            if before not in (None, keys):
+            if before is not None and (before != keys or not self._journal.snapshot_seq):
                 self._journal.request_snapshot()
                 self._commit_in(0.0)
             await asyncio.sleep(CHECK_S)

@@ -33,6 +33,7 @@ class Trimmer:
         #: the last input that a commit has, and the snapshot before which the journal was trimmed
         self._committed_seq = 0
         self._trimmed_seq = 0
+        self._marked = 0
         self._untrimmed_bytes = TRIM_BYTES
 
     def committed(self, read_seq: int, read_bytes: int) -> None:
@@ -49,8 +50,10 @@ class Trimmer:
             await self._committed.wait()
             self._committed.clear()
             with contextlib.suppress(*TRANSIENT, StoreUnavailable):
-                if self._trimmed_seq != (seq := self._journal.snapshot_seq):
-                    await self._log.trim(name.journal, seq, generation, self._journal.snapshot_number)
+                if self._marked != (mark := self._journal.next_mark):
+                    seq = self._journal.snapshot_seq
+                    await self._log.trim(name.journal, seq, generation, mark)
+                    self._marked = mark
                     self._trimmed_seq = seq
                 if self._committed_seq and self._untrimmed_bytes >= TRIM_BYTES:
                     self._untrimmed_bytes = 0

@@ -1,4 +1,5 @@
-"""The program of a worker process. It has no graph: it gets ticks over a pipe, and returns their results.
+"""The program of a worker process. It has no graph: it gets ticks over a pipe, and returns their results. Large ones are in
+shared memory.
 
 The parent sends a list of packed ticks, or None to stop. The child answers each tick with `("ended", ...)`, and skips the
 rest of the list after a failure. During a tick it may ask the parent to `send`, or for `credit`, `now` or `stopping`.
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
     from meshfold._native import TickBase
+    from meshfold.core.actors.runtime.shared_memory import Packed, SharedMemory
     from meshfold.core.actors.tick import Tick
 
 __all__ = ("serve",)
@@ -67,6 +69,8 @@ class _ChildProblems(Problems):
 class _ChildStep(Step):
     stored = True
     pipe: Connection
+    ticks: SharedMemory
+    results: SharedMemory
     changed_problems: _ChildProblems
 
     def _ask(self, *question: Any) -> Any:
@@ -86,16 +90,19 @@ class _ChildStep(Step):
         if not self._ask("send", result, timeout):
             raise self.no_credit(result[0])
 
-    def answer(self, packed: bytes) -> bool:
+    def answer(self, packed: Packed) -> bool:
         """Run a tick and send its results. Return whether it succeeded."""
-        tick = self.unpack(packed)
+        tick = self.unpack(self.ticks.read(packed))
         error = None
         try:
             getattr(self.actor, tick.method)(tick)
         except Exception as raised:  # noqa: BLE001 - the parent applies the policy
             error = raised
         ending = tick.end(error) or Ending()
-        results, memory = self.pack_results(tick) if ending.failure is None else (b"", None)
+        results = memory = None
+        if ending.failure is None:
+            memory = self.pack_results(tick, self.results.room)
+            results = self.results.last
         self.memory = memory or self.memory
         self.changed_problems.send(self.pipe)
         self.pipe.send(
@@ -104,7 +111,14 @@ class _ChildStep(Step):
         return ending.failure is None
 
 
-def serve(pipe: Connection, name: str, pickled: bytes, memory: bytes, concurrent: bool) -> None:
+def serve(
+    pipe: Connection,
+    shared: tuple[SharedMemory, SharedMemory],
+    name: str,
+    pickled: bytes,
+    memory: bytes,
+    concurrent: bool,
+) -> None:
     """Run the ticks of an actor until the parent says stop, or ends."""
     end_safe_path()
     # A signal to the whole group is for the parent, which may want to drain first.
@@ -116,14 +130,16 @@ def serve(pipe: Connection, name: str, pickled: bytes, memory: bytes, concurrent
             actor = pickle.loads(pickled)
             step = _ChildStep(None, name, actor, actor.ports())
             step.pipe = pipe
+            step.ticks, step.results = shared
             step.problems = step.changed_problems = _ChildProblems(name)
             step.concurrent = concurrent
             step.memory = Memory(getattr(actor, "State", type(None))(), {}).loaded(memory, name)
         except Exception as error:  # noqa: BLE001 - the parent raises it
             pipe.recv()
-            pipe.send(("ended", reason_of(error), None, None, b"", None))
+            pipe.send(("ended", reason_of(error), None, None, None, None))
             return
         while (batch := pipe.recv()) is not None:
+            step.results.reuse()
             all(step.answer(packed) for packed in batch)
         try:
             actor.stop()

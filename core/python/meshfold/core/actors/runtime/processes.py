@@ -12,11 +12,13 @@ import pickle
 import select
 import time
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Final
+from multiprocessing import reduction
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshfold.core.actors.report import reason_of
 from meshfold.core.actors.runtime.child import serve
 from meshfold.core.actors.runtime.safe_path import safe_path
+from meshfold.core.actors.runtime.shared_memory import Packed, SharedMemory
 from meshfold.core.actors.runtime.threads import GRACE_S, Seat, ThreadWorker
 from meshfold.core.actors.tick import Ending
 from meshfold.core.errors import WiringError, WouldBlock
@@ -37,6 +39,19 @@ _BATCH_MAX: Final = 64
 _START_S: Final = 120.0
 
 
+class _Inherited(NamedTuple):
+    """A file descriptor. A process that gets this as an argument has its own `SharedMemory` for it."""
+
+    descriptor: int
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _detached, (reduction.DupFd(self.descriptor),)
+
+
+def _detached(inherited: Any) -> SharedMemory:
+    return SharedMemory(inherited.detach())
+
+
 class _Child:
     """One worker process and its pipe."""
 
@@ -51,16 +66,27 @@ class _Child:
         self._readable.register(self._pipe, select.POLLIN)
         #: a message that `has_result` has read
         self._ahead: tuple[Any, ...] | None = None
-        with theirs:
-            given = (theirs, step.name, pickled, self.memory.save(step.name), step.concurrent)
+        self._ticks = SharedMemory()
+        self._results = SharedMemory()
+        with theirs, contextlib.ExitStack() as unless_started:
+            unless_started.callback(self._ticks.close)
+            unless_started.callback(self._results.close)
+            shared = _Inherited(self._ticks.descriptor), _Inherited(self._results.descriptor)
+            given = (theirs, shared, step.name, pickled, self.memory.save(step.name), step.concurrent)
             self._process = context.Process(target=serve, args=given, name=f"meshfold actor {step.name}")
             with safe_path():
                 self._process.start()
+            unless_started.pop_all()
 
     def give(self, ticks: list[Tick[Any]]) -> None:
         """Send ticks. If the process has ended, `wait` says so."""
+        self._ticks.reuse()
+        packed: list[Packed] = []
+        for tick in ticks:
+            self._step.pack(tick, self._ticks.room)
+            packed.append(self._ticks.last)
         with contextlib.suppress(OSError):
-            self._pipe.send([self._step.pack(tick) for tick in ticks])
+            self._pipe.send(packed)
 
     def has_result(self) -> bool:
         """Return whether the next tick has ended, so that `wait` returns at once."""
@@ -102,13 +128,13 @@ class _Child:
             else:
                 self._step.problems.report(subject, problem.text, fix=problem.fix, severity=problem.severity)
 
-    def _take(self, tick: Tick[Any], ending: Ending, results: bytes, saved: bytes | None) -> Ending:
+    def _take(self, tick: Tick[Any], ending: Ending, results: Packed, saved: bytes | None) -> Ending:
         if ending.failure is None:
             memory = (
                 None if saved is None or self._step.concurrent else self.memory.loaded(saved, self._step.name)
             )
             self.memory = memory or self.memory
-            self._step.unpack_results(tick, results, memory)
+            self._step.unpack_results(tick, self._results.read(results), memory)
         return ending
 
     def _answer(self, tick: Tick[Any], kind: str, rest: list[Any], end: float) -> object:
@@ -141,6 +167,8 @@ class _Child:
         self._process.join(1.0)
         self.kill()
         self._process.join()
+        self._ticks.close()
+        self._results.close()
 
 
 class ProcessWorker(ThreadWorker):

@@ -15,6 +15,7 @@ from meshfold.core.actors.report import NetworkEvent
 from meshfold.core.actors.tick import Tick
 from meshfold.core.errors import QueueFull, WiringError, WouldBlock
 from meshfold.core.model.ids import parse_event_id
+from meshfold.core.operators.layers import as_layer, layers_in
 from meshfold.core.operators.stage import Fold
 
 if TYPE_CHECKING:
@@ -281,9 +282,14 @@ class Checkpointed(Fold):
     def __call__(self) -> None:
         """It is in no stage, so the engine never calls it."""
 
-    def save(self) -> bytes:
-        saved: bytes = self._of.memory.save(self._of.name)
-        return saved
+    def save(self, *, whole: bool = True) -> bytes:
+        """Each layer has the whole state."""
+        return as_layer(self._of.memory.save(self._of.name))
 
     def load(self, data: bytes) -> None:
-        self._of.memory = self._of.memory.loaded(data, self._of.name)
+        name = self._of.name
+        try:
+            last = layers_in(data)[-1]
+        except ValueError as error:
+            raise WiringError(f"not a saved state of {name}: {error}", item="state") from None
+        self._of.memory = self._of.memory.loaded(bytes(last), name)

@@ -161,7 +161,7 @@ class QueueTask(Task):
         self._entering = jobs
         self._batch = pack_events(jobs)
 
-    def save(self) -> dict[str, bytes]:
+    def save(self, *, whole: bool) -> dict[str, bytes]:
         """Return the state."""
         self._bury_poisoned()
         self._result_bytes = 0

@@ -1,0 +1,102 @@
+"""`StateChanges`: saves the state of a graph again and again, at a cost that follows what has changed.
+
+Nouns
+- An operator's saved state consists of **layers** (`layers.py`). An **increment** is a layer to append to the state saved before.
+
+Invariants
+- All layers of a state have the same stages, routes and schemas. If one of those differs, the state is saved whole.
+- Every result of `capture` must be kept, or the next one must be whole.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+from meshfold._native import checkpoint_rows, notes, settle_operator
+from meshfold.core.operators.graph_state import (
+    named_operators,
+    numbered,
+    restore_layers,
+    whole_layer,
+    wiring_of,
+)
+from meshfold.core.operators.layers import as_layer
+from meshfold.core.operators.operator import folds_of
+
+if TYPE_CHECKING:
+    from meshfold._native import GraphBase
+
+__all__ = ("Increment", "StateChanges")
+
+
+class Increment(NamedTuple):
+    """Bytes to append to a saved state. They are empty if it has not changed."""
+
+    data: bytes
+
+
+class _Saved(NamedTuple):
+    """What is known of the saved state of an operator."""
+
+    name: str
+    #: the last layer of changes of each stage and function, if there is one
+    last: list[bytes]
+
+
+class StateChanges:
+    """The operators of a graph whose state is saved. A graph may have only one of these."""
+
+    def __init__(self, graph: GraphBase) -> None:
+        self._graph = graph
+        #: by the number of the operator
+        self._saved: dict[int, _Saved] = {}
+
+    def restore(self, name: str, state: bytes) -> bool:
+        """Give an operator its state. Return False if none has this name. Raises as `restore_state`."""
+        info = named_operators(self._graph).get(name)
+        if info is None:
+            return False
+        if restore_layers(self._graph, name, info.id, state):
+            self._settle(info.id, name, [])
+        return True
+
+    def capture(self, *, whole: bool) -> dict[str, bytes | Increment]:
+        """Return the state of each operator that has one, or what to append to it. Raises as `capture_state`.
+
+        :param whole: return no increments
+        """
+        graph = self._graph
+        continued = {} if whole else self._saved
+        self._saved = {}
+
+        def functions(number: int) -> list[bytes]:
+            return [fold.save(whole=number not in continued) for fold in folds_of(graph, number)]
+
+        rows = checkpoint_rows(graph, functions, set(continued))
+        states: dict[str, bytes | Increment] = {}
+        for name, (number, _, parts) in zip(numbered(row[1] for row in rows), rows, strict=True):
+            if (saved := continued.get(number)) is None:
+                if any(parts):
+                    states[name] = whole_layer(parts, wiring_of(graph, number, notes(graph).get(number)))
+                    self._settle(number, name, [])
+            elif saved.name == name:
+                states[name] = _increment(parts, saved.last)
+                self._settle(number, name, parts)
+            else:
+                # An operator with the same name was closed, and this one has taken its place.
+                return self.capture(whole=True)
+        return states
+
+    def _settle(self, number: int, name: str, last: list[bytes]) -> None:
+        settle_operator(self._graph, number)
+        for fold in folds_of(self._graph, number):
+            fold.settle()
+        self._saved[number] = _Saved(name, last)
+
+
+def _increment(parts: list[bytes], last: list[bytes]) -> Increment:
+    """A layer that equals the one before it would change nothing, so it is left out."""
+    if last:
+        parts = [b"" if part == before else part for part, before in zip(parts, last, strict=True)]
+    return Increment(as_layer(msgspec.msgpack.encode(parts)) if any(parts) else b"")

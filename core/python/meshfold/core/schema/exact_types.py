@@ -1,0 +1,77 @@
+"""Describes a type for `native/src/records.rs`, which checks that a value has exactly that type.
+
+Invariant: msgspec writes such a value as JSON that passes `check_json`, and that it reads as an equal value. A type for which that
+does not always hold has no description: one with constraints, with `__post_init__`, or with parts that may be anything.
+"""
+
+from __future__ import annotations
+
+import datetime
+import enum
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+from msgspec import inspect
+
+__all__ = ("Description", "exact_type")
+
+#: A kind, and what that kind needs.
+Description: TypeAlias = tuple[str, Any]
+
+#: Types that are nested more deeply, or that contain themselves, have no description.
+DEPTH_MAX: Final = 8
+_LEAVES: Final[list[tuple[inspect.Type, Description]]] = [
+    (inspect.IntType(), ("int", None)),
+    (inspect.FloatType(), ("float", None)),
+    (inspect.StrType(), ("class", str)),
+    (inspect.BoolType(), ("class", bool)),
+    (inspect.NoneType(), ("class", type(None))),
+    (inspect.BytesType(), ("class", bytes)),
+    (inspect.DateTimeType(), ("class", datetime.datetime)),
+    (inspect.DateType(), ("class", datetime.date)),
+    (inspect.UUIDType(), ("class", UUID)),
+]
+
+
+class _NotExact(Exception):
+    pass
+
+
+def exact_type(declared: Any) -> Description | None:
+    """Return the description of a type that msgspec supports, if it has one."""
+    try:
+        return _describe(inspect.type_info(declared), ())
+    except _NotExact:
+        return None
+
+
+def _describe(info: inspect.Type, outer: tuple[inspect.Type, ...]) -> Description:
+    if len(outer) > DEPTH_MAX or any(info is other for other in outer):
+        raise _NotExact
+    path = (*outer, info)
+    match info:
+        case inspect.Metadata():
+            return _describe(info.type, path)
+        case inspect.UnionType():
+            return "union", [_describe(member, path) for member in info.types]
+        case inspect.ListType(min_length=None, max_length=None):
+            return "list", _describe(info.item_type, path)
+        case inspect.DictType(min_length=None, max_length=None) if info.key_type == inspect.StrType():
+            return "dict", _describe(info.value_type, path)
+        case inspect.TupleType():
+            return "tuple", [_describe(item, path) for item in info.item_types]
+        case inspect.EnumType() if not issubclass(info.cls, enum.Flag):
+            return "class", info.cls
+        case inspect.DataclassType() | inspect.StructType() if _is_plain(info):
+            return "record", (info.cls, [(field.name, _describe(field.type, path)) for field in info.fields])
+        case _:
+            for leaf, description in _LEAVES:
+                if type(info) is type(leaf) and info == leaf:
+                    return description
+            raise _NotExact
+
+
+def _is_plain(record: inspect.DataclassType | inspect.StructType) -> bool:
+    """Whether it runs no code when it is decoded, and has no private fields."""
+    has_private = any(field.name.startswith("_") for field in record.fields)
+    return not hasattr(record.cls, "__post_init__") and not has_private

@@ -1,0 +1,106 @@
+//! The saved state of a stage. It consists of *layers*: the first has the whole state, and each further one what has
+//! changed since the layer before it. So the cost of saving follows the change, not the state.
+//!
+//! A layer has the stage's own bytes (`Operator::save`), of which only the last count, and a part for each `Table`.
+//! Each layer begins with its length, so layers are joined by appending their bytes.
+
+use super::{BuildError, Operator};
+use crate::event::Tag;
+
+/// How much of a state to save.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Extent {
+    /// Everything.
+    Whole,
+    /// What has changed since the state was last settled.
+    Changes,
+}
+
+/// A part of a state that can be large, and knows what has changed in it.
+pub trait Table {
+    /// Return its part of a layer.
+    fn save(&self, extent: Extent) -> Result<Vec<u8>, BuildError>;
+
+    /// Replace the content by that of some layers, oldest first. Everything then counts as changed.
+    fn load(&mut self, layers: &[&[u8]]) -> Result<(), BuildError>;
+
+    /// Note that the content is saved, so that later changes are counted from here.
+    fn settle(&mut self);
+}
+
+/// Return a layer of a stage. It is empty if the whole state is asked for, and the stage has none.
+pub(crate) fn save_layer(
+    operator: &mut dyn Operator,
+    producer: Tag,
+    extent: Extent,
+) -> Result<Vec<u8>, BuildError> {
+    let mut parts = vec![operator.save()?];
+    for table in operator.tables() {
+        parts.push(table.save(extent)?);
+    }
+    if extent == Extent::Whole && parts.iter().all(Vec::is_empty) {
+        return Ok(Vec::new());
+    }
+    let size = producer.len() + parts.iter().map(|part| 4 + part.len()).sum::<usize>();
+    let mut layer = Vec::with_capacity(4 + size);
+    layer.extend_from_slice(&length(size)?);
+    layer.extend_from_slice(&producer);
+    for part in parts {
+        layer.extend_from_slice(&length(part.len())?);
+        layer.extend_from_slice(&part);
+    }
+    Ok(layer)
+}
+
+/// Restore a stage from its layers. The events of the graph that has saved them now belong to `producer`.
+pub(crate) fn load_layers(
+    operator: &mut dyn Operator,
+    producer: Tag,
+    state: &[u8],
+) -> Result<(), BuildError> {
+    let mut tables = vec![Vec::new(); operator.tables().len()];
+    let mut last = None;
+    for layer in split(state)? {
+        let (from, rest) = layer.split_first_chunk().ok_or_else(invalid)?;
+        let parts = split(rest)?;
+        let (own, parts) = parts.split_first().ok_or_else(invalid)?;
+        if parts.len() != tables.len() {
+            return Err(invalid());
+        }
+        for (table, part) in tables.iter_mut().zip(parts) {
+            table.push(*part);
+        }
+        last = Some((*from, *own));
+    }
+    let Some((from, own)) = last.filter(|(_, own)| !own.is_empty() || !tables.is_empty()) else {
+        return Ok(());
+    };
+    for (table, layers) in operator.tables().into_iter().zip(&tables) {
+        table.load(layers)?;
+    }
+    operator.load(own)?;
+    operator.adopt(from, producer);
+    Ok(())
+}
+
+fn length(size: usize) -> Result<[u8; 4], BuildError> {
+    let size = u32::try_from(size).map_err(|_| BuildError("it has more than 4 GiB".into()))?;
+    Ok(size.to_be_bytes())
+}
+
+/// Return the pieces of bytes in which each piece follows its length.
+fn split(mut data: &[u8]) -> Result<Vec<&[u8]>, BuildError> {
+    let mut pieces = Vec::new();
+    while !data.is_empty() {
+        let (size, rest) = data.split_first_chunk().ok_or_else(invalid)?;
+        let size = u32::from_be_bytes(*size) as usize;
+        let (piece, rest) = rest.split_at_checked(size).ok_or_else(invalid)?;
+        pieces.push(piece);
+        data = rest;
+    }
+    Ok(pieces)
+}
+
+fn invalid() -> BuildError {
+    BuildError("the saved state is not valid: its layers do not fit this stage".into())
+}

@@ -1,0 +1,118 @@
+"""A state that is saved as increments equals one that is saved whole, and its increments are as small as its changes."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from meshfold.core import Graph, KeyState, ManualClock, Pipeline, Schema, count, key, mean, route, sum_
+from meshfold.core.operators.graph_state import capture_state
+from meshfold.core.operators.state_changes import Increment, StateChanges
+
+LEFT = route("plant", "in", "left", schema=Schema.int())
+RIGHT = route("plant", "in", "right", schema=Schema.int())
+OUT = route("plant", "out", "results", schema=Schema.str())
+SECOND = 10**9
+
+
+def every_third(state: KeyState[int], value: int) -> Iterator[int]:
+    state.value += 1
+    yield state.value
+    if state.value == 3:
+        state.clear()
+
+
+PIPELINES: dict[str, Callable[[Pipeline[int]], Pipeline[Any]]] = {
+    "sum": lambda source: source.scan(sum_()),
+    "evicting": lambda source: source.scan(sum_(), keys_max=8),
+    "function": lambda source: source.scan(lambda total, value: total + value, 0),
+    "process": lambda source: source.process(every_third, 0),
+    "count window": lambda source: source.window(3, aggregate=mean()),
+    "time window": lambda source: source.window(width="500s", aggregate=count()),
+    "session": lambda source: source.window(gap="300s", aggregate=count()),
+    "distinct": lambda source: source.distinct(),
+    "dedupe": lambda source: source.dedupe(),
+    "lookup": lambda source: source.lookup_join(RIGHT, partition_by=(key, key)),
+    "interval": lambda source: source.interval_join(RIGHT, "300s"),
+}
+
+
+class Run:
+    """A graph that is saved after each step, and can be made anew from that."""
+
+    def __init__(self, pipeline: str) -> None:
+        self.pipeline = pipeline
+        self.saved: dict[str, bytes] = {}
+        self.results: list[tuple[str | None, str]] = []
+        self.restart()
+
+    def restart(self) -> None:
+        self.graph = Graph(clock=ManualClock(10**18), producer=bytes(8))
+        PIPELINES[self.pipeline](self.graph.pipe(LEFT)).map(repr).into(OUT, name="operator")
+        self.graph.observe(OUT, lambda event: self.results.append((event.key, event.value)))
+        self.changes = StateChanges(self.graph)
+        for name, state in self.saved.items():
+            assert self.changes.restore(name, state)
+
+    def commit(self) -> int:
+        """Return the bytes that were written."""
+        written = 0
+        for name, state in self.changes.capture(whole=False).items():
+            data = state.data if isinstance(state, Increment) else state
+            self.saved[name] = self.saved[name] + data if isinstance(state, Increment) else data
+            written += len(data)
+        return written
+
+
+@pytest.mark.parametrize("pipeline", PIPELINES)
+def test_a_graph_that_restarts_from_increments_gives_the_same_results(pipeline: str) -> None:
+    dice = random.Random(1)
+    steady = Run(pipeline)
+    restarted = Run(pipeline)
+    for step in range(300):
+        target = dice.choice([LEFT, LEFT, RIGHT])
+        value = dice.randrange(3)
+        name = f"key {dice.randrange(12)}"
+        for run in (steady, restarted):
+            run.graph.publish(target, value, key=name, time=step * 40 * SECOND)
+        if dice.random() < 0.4:
+            restarted.commit()
+            # A window waits for the earlier run of its producer, so it is only saved.
+            if dice.random() < 0.3 and pipeline not in ("time window", "session", "interval"):
+                restarted.restart()
+    assert restarted.results == steady.results != []
+    restarted.commit()
+    whole = capture_state(restarted.graph)
+    restarted.restart()
+    assert len(capture_state(restarted.graph)["operator"]) == len(whole["operator"])
+
+
+@pytest.mark.parametrize("pipeline", [name for name in PIPELINES if name != "evicting"])
+def test_one_event_adds_few_bytes_to_a_large_state_also_after_a_restart(pipeline: str) -> None:
+    run = Run(pipeline)
+    keys = [f"key {number}" for number in range(2000)]
+    for target in (RIGHT, LEFT):
+        run.graph.publish_many(target, [1] * len(keys), keys=keys, times=[SECOND] * len(keys))
+    assert run.commit() > 8 * len(keys)
+    for _ in range(2):
+        run.graph.publish(LEFT, 2, key="key 7", time=SECOND)
+        assert 0 < run.commit() < 1000
+        run.commit()
+        assert run.commit() == 0
+        run.restart()
+
+
+def test_a_state_that_the_program_has_replaced_is_saved_anew() -> None:
+    run = Run("sum")
+    with run.graph.pipe(RIGHT).scan(sum_()).into(route("plant", "out", "sums", schema=Schema.int())) as sums:
+        empty = sums.checkpoint()
+        run.graph.publish(RIGHT, 5, key="a")
+        run.commit()
+        sums.restore(empty)
+        run.commit()
+        run.graph.publish(RIGHT, 7, key="b")
+        for name, state in run.saved.items():
+            run.changes.restore(name, state)
+        assert sums.checkpoint() == empty
