@@ -86,7 +86,7 @@ class Side:
         self.messages: list[bytes] = []
         self.relay = RelayConnection(scope, CENTRE, joiner=EDGE if joins else None, note=self._note)
         self.name = self.relay.attach(scope, EDGE, self.messages.append, lambda: None)
-        scope.spawn("relay", self.relay.run(url, access, lambda: self._note("")))
+        scope.spawn("connecting", self.relay.run(url, access, lambda: self._note("")))
 
     def _note(self, problem: str) -> None:
         self.problem = problem
@@ -112,7 +112,7 @@ async def relay_at(folder: Path, scheme: str, more: str = "") -> AsyncGenerator[
         "ws": 'websocket { listen: "127.0.0.1:-1", no_tls: true }\n',
         "wss": f'websocket {{ listen: "127.0.0.1:-1"\n{tls} }}\n',
     }
-    server = PlainServer(folder / "relay", config[scheme] + more)
+    server = PlainServer(folder / "server", config[scheme] + more)
     try:
         yield f"{scheme}://127.0.0.1:{await server.port('websocket' if scheme.startswith('ws') else 'nats')}"
     finally:
