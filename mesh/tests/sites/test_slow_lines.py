@@ -190,3 +190,14 @@ def test_a_note_is_dropped_after_its_deadline_whatever_the_clocks_and_the_relay_
             True
         ] * arrives
         assert line.edge.journal.totals.rejected == ({} if arrives else {"time": 1})
+
+
+def test_a_deadline_holds_after_the_other_machine_has_slept() -> None:
+    with closing(TimedLine(Rules())) as line:
+        line.run(1000)
+        line.edge_mono_ms -= 30_000
+        line.run(100)
+        line.delay_ms = 9000
+        assert line.centre.endpoint.post("call", b"open", line.centre.now, within_ms=2000)
+        line.run(20)
+        assert not line.edge.endpoint.notes

@@ -178,10 +178,10 @@ class Endpoint:
             self._prune_ms = now.mono_ms + self._rules.interval_ms
             self._prune()
         self._line.start(now, online=online)
-        if self._line.room_bytes(now):
+        if self._line.room_bytes(now, urgent=True):
             senders = sorted(self._allowed_senders(), key=self._rank_of)
             self._send_answers(now)
-            self._send_pieces(deque([self._meeting.urgent_notes]), 1, now)
+            self._send_pieces(deque([self._meeting.urgent_notes]), 1, now, urgent=True)
             self._send_offers(senders, now)
             self._send_lanes(senders, now)
             self._send_offers(senders, now)
@@ -239,7 +239,7 @@ class Endpoint:
         return default if sender.rank is None else sender.rank, not sender.lane.route.endswith(METADATA)
 
     def _may_control(self, now: Now, *, needed: bool = True) -> bool:
-        return self._line.room_bytes(now) > 0 and self._meter.allows_control(needed=needed)
+        return self._line.room_bytes(now, urgent=True) > 0 and self._meter.allows_control(needed=needed)
 
     def _send_answers(self, now: Now) -> None:
         meeting = self._meeting
@@ -274,13 +274,16 @@ class Endpoint:
             # Before or behind the lanes, as the count of packets has it, so that neither waits for the other to finish.
             ordinary.insert(self._tunnel.sent % (len(ordinary) + 1), meeting.other_notes)
         for rank, turns in ranks.items():
-            self._send_pieces(turns, ORDINARY_SHARE if rank == (ORDINARY, True) else 1, now)
+            share = ORDINARY_SHARE if rank == (ORDINARY, True) else 1
+            self._send_pieces(turns, share, now, urgent=turns is not ordinary)
 
-    def _send_pieces(self, turns: deque[LaneSender | NoteQueue], share: float, now: Now) -> None:
+    def _send_pieces(
+        self, turns: deque[LaneSender | NoteQueue], share: float, now: Now, *, urgent: bool
+    ) -> None:
         """Send pieces in turns, while the line has room and a part of the budget lasts."""
         line = self._line
         senders = self._meeting.senders
-        while turns and (room_bytes := line.room_bytes(now)):
+        while turns and (room_bytes := line.room_bytes(now, urgent=urgent)):
             left_bytes = self._meter.left_bytes(share) - line.unsent_bytes
             if left_bytes <= 0:
                 self._limited_ms = now.mono_ms

@@ -208,14 +208,17 @@ class Line:
         """Bytes that `send` has taken, and that the meter has not counted yet."""
         return self._filling.size_bytes
 
-    def room_bytes(self, now: Now) -> int:
+    def room_bytes(self, now: Now, *, urgent: bool) -> int:
         """Return how large the next message should be; 0 if none may be sent now."""
-        filling = self._filling
-        if not filling.messages and not (
-            self._online and self.is_present(now) and self._outbound.has_room(now.mono_ms)
-        ):
-            return 0
-        return self._outbound.window.segment_bytes(now.mono_ms) - filling.size_bytes
+        is_open = self._online and self.is_present(now)
+        return (
+            self._unfilled_bytes(now)
+            if is_open and self._outbound.has_room(now.mono_ms, urgent=urgent)
+            else 0
+        )
+
+    def _unfilled_bytes(self, now: Now) -> int:
+        return self._outbound.window.segment_bytes(now.mono_ms) - self._filling.size_bytes
 
     def send(self, message: Message, now: Now) -> None:
         """Add a message to the stream. Call it only while there is room."""
@@ -227,7 +230,7 @@ class Line:
         filling.deflate &= len(encoded) <= DEFLATED_BYTES_MAX and not isinstance(message, NotePiece)
         if not isinstance(message, ParcelPiece | NotePiece):
             self._meter.count_control(len(encoded))
-        if self.room_bytes(now) < ROOM_BYTES_MIN:
+        if self._unfilled_bytes(now) < ROOM_BYTES_MIN:
             self._flush(now)
 
     def _flush(self, now: Now) -> None:

@@ -14,6 +14,8 @@ __all__ = ("PeerClock",)
 READINGS_MAX: Final = 3
 #: The other clock may lose a millisecond in so many.
 DRIFT: Final = 5000
+#: A reading that is so much lower than expected was held back, or the other machine has slept and its clock has stood still.
+SURPRISE_MS: Final = 2000
 
 
 class PeerClock:
@@ -22,14 +24,19 @@ class PeerClock:
     def __init__(self) -> None:
         #: (our time of arrival, their time)
         self._readings: deque[tuple[int, int]] = deque(maxlen=READINGS_MAX)
+        self._is_surprised = False
 
     @property
     def read_ms(self) -> int | None:
-        """When the last reading arrived; None if none has."""
-        return self._readings[-1][0] if self._readings else None
+        """When the last reading arrived; None if another one is needed now."""
+        return self._readings[-1][0] if self._readings and not self._is_surprised else None
 
     def take(self, theirs_ms: int, now_ms: int) -> None:
         """Note a reading that has just arrived."""
+        expected_ms = self.at(now_ms)
+        self._is_surprised = expected_ms is not None and theirs_ms < expected_ms - SURPRISE_MS
+        if self._is_surprised:
+            self._readings.clear()
         self._readings.append((now_ms, theirs_ms))
 
     def at(self, ours_ms: int) -> int | None:

@@ -22,6 +22,8 @@ ACKNOWLEDGE_BYTES: Final = 1024
 ACKNOWLEDGE_MS: Final = 2500
 #: Bytes of segments that wait for a missing one.
 HELD_BYTES_MAX: Final = 2 * WINDOW_BYTES_MAX
+#: The windows that may be on their way when an urgent segment is sent.
+URGENT_WINDOW: Final = 1.5
 BODY_BYTES_MAX: Final = 64 * 1024
 #: Deflate without a header, which remembers 8 KiB. Each flush ends with the same four bytes, which are not sent (as in RFC 7692).
 _DEFLATE_BITS: Final = -13
@@ -49,10 +51,11 @@ class OutboundStream:
         self._flights: dict[int, _Flight] = {}
         self._flight_bytes = 0
 
-    def has_room(self, now_ms: int) -> bool:
-        """Return whether a new segment may be sent."""
+    def has_room(self, now_ms: int, *, urgent: bool) -> bool:
+        """Return whether a new segment may be sent. An urgent one need not wait for the acknowledgement of others."""
+        window_bytes = self.window.size_bytes(now_ms) * (URGENT_WINDOW if urgent else 1)
         span = self._next - next(iter(self._flights), self._next)
-        return span < SPAN_MAX and self._flight_bytes < self.window.size_bytes(now_ms)
+        return span < SPAN_MAX and self._flight_bytes < window_bytes
 
     def new_segment(self, body: bytes, *, deflate: bool) -> Segment:
         """Return the next segment. With `deflate` it is shortened by what earlier such segments had."""

@@ -15,8 +15,8 @@ WINDOW_BYTES_MIN: Final = 8 * 1024
 WINDOW_BYTES_MAX: Final = 2 * 1024 * 1024
 #: A segment is a quarter of the window, and at most so large.
 SEGMENT_BYTES_MAX: Final = 32 * 1024
-#: The time that bytes may wait in the queues of the path, or half a round trip if that is more.
-QUEUE_MS: Final = 500
+#: The time that bytes may wait in the queues of the path, or a quarter of a round trip if that is more.
+QUEUE_MS: Final = 250
 #: Assumed until a round trip is measured.
 FIRST_ROUND_TRIP_MS: Final = 1000
 
@@ -49,7 +49,7 @@ class Window:
         self._forget(now_ms)
 
     def _forget(self, now_ms: int) -> None:
-        since_ms = now_ms - self.round_trip_ms - max(QUEUE_MS, self.round_trip_ms // 2)
+        since_ms = now_ms - self.round_trip_ms - max(QUEUE_MS, self.round_trip_ms // 4)
         while self._delivered and self._delivered[0][0] < since_ms:
             self._delivered_bytes -= self._delivered.popleft()[1]
 
