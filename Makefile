@@ -1,6 +1,6 @@
 # Every target works in a new clone. It first creates .venv and builds what has changed.
 .DEFAULT_GOAL := help
-.PHONY: help bootstrap packages up test test-slow soak test-deploy lint check imports clippy types \
+.PHONY: help bootstrap packages up test test-slow soak test-deploy test-connectors lint check imports clippy types \
 	fix docs lock wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
@@ -18,6 +18,7 @@ help:
 	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, a container, a browser'
 	echo 'make soak             run chaos, kills, the life test and fuzzing, and the longest tests'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
+	echo 'make test-connectors  test every connector against its real server, and a gateway through 50 kills'
 	echo 'make lint             check format, lints and generated lists; takes seconds, and builds nothing'
 	echo 'make check            the same, and Clippy, types and layers'
 	echo 'make fix              format the code, apply automatic fixes, and write generated files'
@@ -41,7 +42,7 @@ test: bootstrap
 	$(PYTEST) $(PARALLEL) -m "not slow and not soak and not deploy and not peers" $(ARGS)
 
 test-slow: bootstrap
-	$(PYTEST) $(PARALLEL) -m "slow and not soak" $(ARGS)
+	$(PYTEST) $(PARALLEL) -m "slow and not soak and not peers" $(ARGS)
 
 soak: bootstrap
 	echo 'soak: long tests'
@@ -57,6 +58,11 @@ soak: bootstrap
 
 test-deploy: bootstrap
 	tools/deploy_test.sh $(ARGS)
+
+PEERS ?= $(CURDIR)/target/peers
+test-connectors: bootstrap
+	tools/install_peers.sh $(PEERS)
+	CI=true PATH="$$PATH:$(PEERS)" NODE_PATH=$(PEERS)/node_modules MESHFOLD_TEST_KAFKA=$(PEERS)/kafka $(PYTEST) connectors/tests $(ARGS)
 
 lint: packages
 	cargo fmt --all --check

@@ -58,6 +58,8 @@ nav:
       - guide/actors.md
       - guide/templates.md
       - guide/network-files.md
+      - guide/connectors.md
+      - guide/gateways.md
       - guide/byte-streams.md
       - guide/networks-on-nodes.md
       - guide/packs.md
@@ -106,6 +108,7 @@ nav:
       - reference/api/mesh.md
       - reference/api/ops.packs.md
       - reference/api/security.md
+      - reference/api/connectors.md
       - reference/api/testing.md
       - reference/api/returned.md
   - Reference:

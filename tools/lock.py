@@ -26,10 +26,12 @@ EXPORT = (
     "--no-annotate",
     "--no-emit-workspace",
 )
+#: The extras of the image. Those of the other connectors are large, or under the LGPL.
+RUN_EXTRAS = ("server", "otel", "ui", "influx", "modbus", "mqtt", "postgres", "serial", "web")
 #: File name -> options of `uv export` that select its dependencies.
 LISTS: dict[str, tuple[str, ...]] = {
     "dev.txt": ("--all-extras", "--all-groups"),
-    "run.txt": ("--extra=server", "--extra=otel", "--extra=ui", "--no-dev"),
+    "run.txt": (*(f"--extra={extra}" for extra in RUN_EXTRAS), "--no-dev"),
     "build.txt": ("--only-group", "build"),
 }
 HEADS = {
@@ -84,7 +86,10 @@ def declared() -> dict[str, set[str]]:
     # An entry of a group is a requirement or the name of another group. Those groups are in `groups` themselves.
     lines = [line for group in groups.values() for line in group if isinstance(line, str)]
     # The optional packages for values (NumPy, Arrow, protobuf) are not in run.txt, because only some applications need them.
-    run = {requirement_name(line) for line in [*hook, *optional["server"], *optional["otel"]]}
+    run = {
+        requirement_name(line)
+        for line in [*hook, *(line for extra in RUN_EXTRAS for line in optional[extra])]
+    }
     return {
         "run.txt": run,
         "dev.txt": run | {requirement_name(line) for line in [*extras, *lines]},

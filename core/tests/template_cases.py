@@ -60,7 +60,71 @@ def stats(size: int, frames: int, seconds: float, error: str | None = None) -> s
 GAP = "a frame of the stream is missing"
 
 # fmt: off
+OPERATORS: dict[str, list[tuple[str, dict[str, Any], str]]] = {
+    "window": [
+        ("usual", {"width": "10s", "aggregate": "mean"}, "+ 1; in < 1; in < 2; + 10; in < 9; out > 1.5"),
+        ("usual", {"size": 2, "aggregate": {"n": "count", "sum": "sum(value.a)"}}, "in < {'a': 1.5}; out > {'n': 1, 'sum': 1.5}"),
+        ("empty", {"width": "10s", "aggregate": "count"}, "+ 1; in < 1; + 100; in < 1; out > 1"),
+        ("wrong", {"width": "10s", "aggregate": "total"}, "refused there is no aggregate"),
+        ("extreme", {"width": "0s", "aggregate": "sum"}, "refused width"),
+    ],
+    "join": [
+        ("usual", {"within": "2s", "by_key": False}, "left < 1; + 1; right < 'a'; out > {'left': 1, 'right': 'a'}; + 5; right < 'b'"),
+        ("empty", {}, "left < None; + 100; right < []; out > {'left': None, 'right': []}"),
+        ("wrong", {"within": "soon"}, "refused within"),
+        ("extreme", {"within": "0s", "by_key": False}, f"left < {MAX}; right < 0; out > {{'left': {MAX}, 'right': 0}}"),
+    ],
+    "throttle": [
+        ("usual", {"seconds": 5}, "in < 1; out > 1; in < 2; + 5; in < 3; out > 3"),
+        ("empty", {"seconds": 5}, "in < None; out > None"),
+        ("wrong", {"seconds": 0}, "refused seconds"),
+        ("extreme", {"seconds": "300d"}, "in < 1; out > 1; + 1e7; in < 2"),
+    ],
+    "debounce": [
+        ("usual", {"seconds": 2}, "in < 1; + 1; in < 2; + 1; + 1; out > 2"),
+        ("empty", {"seconds": 2}, "+ 10"),
+        ("wrong", {"seconds": -1}, "refused seconds"),
+        ("extreme", {"seconds": 1e-6}, "in < 1; + 1; out > 1"),
+    ],
+    "resample": [
+        ("usual", {"every": 10}, "+ 1; in < 1; in < 2; + 9; out > 2; + 10"),
+        ("empty", {"every": 10}, "+ 100"),
+        ("wrong", {"every": "often"}, "refused every"),
+        ("extreme", {"every": 1}, "in < 1; + 1e7; out > 1"),
+    ],
+    "watchdog": [
+        ("usual", {"seconds": 30}, "in < 1; + 20; in < 2; + 20; + 10; out > 2; + 100"),
+        ("empty", {"seconds": 30}, "+ 100"),
+        ("wrong", {"seconds": 0}, "refused seconds"),
+        ("extreme", {"seconds": 1}, "in < 1; + 1e7; out > 1"),
+    ],
+    "hysteresis": [
+        ("usual", {"low": 80, "high": 90}, "in < 95; out > True; in < 85; in < 80; out > False"),
+        ("empty", {"low": 0, "high": 1, "of": "value.a"}, "in < {'a': 0}; out > False; in < {}; ! missing"),
+        ("wrong", {"low": 90, "high": 80}, "refused low"),
+        ("extreme", {"low": 0, "high": 1e300}, "in < 1e308; out > True"),
+    ],
+    "distinct": [
+        ("usual", {}, "in < 1; out > 1; in < 1; in < 2; out > 2"),
+        ("empty", {}, "in < []; out > []; in < []"),
+        ("wrong", {}, "in < 1; out > 1; in < '1'; out > '1'"),
+        ("extreme", {}, f"in < {MAX}; out > {MAX}; in < {MAX - 1}; out > {MAX - 1}"),
+    ],
+    "deadband": [
+        ("usual", {"by": 1}, "in < 1.0; out > 1.0; in < 1.6; in < 2.2; out > 2.2; in < 1.6"),
+        ("empty", {"by": 1, "field": "a"}, "in < {}; ! KeyError; in < {'a': 0}; out > {'a': 0}"),
+        ("wrong", {"by": 0}, "refused a deadband cannot be 0"),
+        ("extreme", {"by": 1, **FLOAT}, "in < nan; in < 1.0; out > 1.0; in < nan; in < inf; out > inf"),
+    ],
+    "dedupe": [
+        ("usual", {"field": "id"}, "in < {'id': 1}; out > {'id': 1}; in < {'id': 1, 'a': 2}"),
+        ("empty", {}, "in < 1; out > 1; in < 1; out > 1"),
+        ("wrong", {"field": "id"}, "in < {}; ! KeyError"),
+        ("extreme", {"field": "id", "ids_max": 1}, "in < {'id': 1}; out > {'id': 1}; in < {'id': 2}; out > {'id': 2}; in < {'id': 1}; out > {'id': 1}"),
+    ],
+}
 CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
+    **OPERATORS,
     "pass": [
         ("usual", {}, "in < {'a': [1]}; out > {'a': [1]}"),
         ("empty", {"types": {"in": bytes}}, "in < b''; out > b''"),

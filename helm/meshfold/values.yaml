@@ -133,6 +133,15 @@ workerDefaults:
   app: reader
   # -- Routes that the workers read from the mesh.
   read: []
+  gateway:
+    # -- Files of a gateway by name: `gateway.toml`, and those that it reads. With them, the kind is one pod with a volume, and `app`, `replicas`, `strategy` and `autoscaling` do not apply.
+    files: {}
+    # -- What the file may use: lists for `connect`, `listen`, `http`, `devices`, `files` and `secrets`, as in the table `[allow]` of meshfold.toml.
+    allow: {}
+    # -- A Secret whose entries the file may name, as /etc/meshfold/secrets/KEY.
+    existingSecret: ""
+    # -- Size of the volume with the gateway's outbox, positions and states. It is kept when the release is removed.
+    size: 2Gi
   # -- Values that replace those of `image`, for an image with your app.
   image: {}
   # -- Environment variables of the workers.

@@ -132,6 +132,34 @@ def test_the_container_of_an_app_has_no_join_token(chart: Chart) -> None:
     assert join["image"].startswith("registry.example/meshfold@") and join["image"] != app["image"]
 
 
+def test_a_gateway_is_one_pod_with_a_volume_and_a_change_of_its_file_keeps_the_pod(chart: Chart) -> None:
+    def render(text: str) -> dict[str, Any]:
+        gateway = {
+            "files": {"gateway.toml": text},
+            "allow": {"connect": ["a:1", "b:2"]},
+            "existingSecret": "db",
+        }
+        documents = chart.render(FULL | {"workers": [{"name": "line", "replicas": 3, "gateway": gateway}]})
+        return {kind: own for (kind, name), own in documents.items() if name == f"{RELEASE}-meshfold-line"}
+
+    objects = render('name = "a"\n')
+    spec = objects["Deployment"]["spec"]
+    assert (spec["replicas"], spec["strategy"]) == (1, {"type": "Recreate"})
+    assert objects["ConfigMap"]["data"] == {"gateway.toml": 'name = "a"\n'}
+    volumes = {volume["name"]: volume for volume in spec["template"]["spec"]["volumes"]}
+    claim = objects["PersistentVolumeClaim"]["metadata"]["name"]
+    assert volumes["state"]["persistentVolumeClaim"] == {"claimName": claim}
+    (app,) = spec["template"]["spec"]["containers"]
+    assert {mount["name"] for mount in app["volumeMounts"]} <= volumes.keys()
+    env = {variable["name"]: variable.get("value") for variable in app["env"]}
+    assert env["MESHFOLD_APP"] == "/etc/meshfold/gateway/gateway.toml"
+    assert (env["MESHFOLD_ALLOW_CONNECT"], env["MESHFOLD_ALLOW_SECRETS"]) == (
+        "a:1,b:2",
+        "/etc/meshfold/secrets",
+    )
+    assert render('name = "b"\n')["Deployment"] == objects["Deployment"]
+
+
 def test_the_rules_are_given_as_tables_or_as_the_text_of_their_file(chart: Chart) -> None:
     from meshfold.mesh.rules import parse_rules
 

@@ -75,6 +75,17 @@ def test_every_runtime_dependency_is_permissive() -> None:
     assert not set(refused) & set(closure("meshfold", ("server",)))
 
 
+def test_only_the_connectors_that_the_manual_names_need_a_library_under_the_lgpl() -> None:
+    extras = ("can", "influx", "kafka", "modbus", "mqtt", "opcua", "postgres", "serial", "web")
+    copyleft = {
+        (extra, name)
+        for extra in extras
+        for name, item in closure("meshfold", (extra,)).items()
+        if "GPL" in licence(item)
+    }
+    assert copyleft == {("can", "python-can"), ("opcua", "asyncua")}
+
+
 @pytest.mark.parametrize(
     "text", ["MIT", "Apache-2.0 OR BSD-3-Clause", "GPL-2.0 OR MIT", "MIT AND BSD-3-Clause"]
 )

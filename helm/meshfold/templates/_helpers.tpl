@@ -65,7 +65,15 @@ imagePullPolicy: {{ $image.pullPolicy }}
 {{- define "meshfold.workers" -}}
 {{- $all := list -}}
 {{- range .Values.workers -}}
-{{- $all = append $all (mergeOverwrite (deepCopy $.Values.workerDefaults) .) -}}
+{{- $kind := mergeOverwrite (deepCopy $.Values.workerDefaults) . -}}
+{{- if $kind.gateway.files -}}
+{{- /* One process at a time has the folder of a gateway. */ -}}
+{{- $_ := set $kind "app" "/etc/meshfold/gateway/gateway.toml" -}}
+{{- $_ := set $kind "replicas" 1 -}}
+{{- $_ := set $kind "strategy" (dict "type" "Recreate") -}}
+{{- $_ := set $kind.autoscaling "enabled" false -}}
+{{- end -}}
+{{- $all = append $all $kind -}}
 {{- end -}}
 {{- toJson $all -}}
 {{- end -}}

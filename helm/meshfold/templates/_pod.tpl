@@ -22,6 +22,16 @@
 - name: MESHFOLD_READ
   value: {{ join "," . | quote }}
 {{- end }}
+{{- with $part.gateway }}
+{{- $allow := deepCopy .allow }}
+{{- if .existingSecret }}
+{{- $_ := set $allow "secrets" (append (default list $allow.secrets) "/etc/meshfold/secrets") }}
+{{- end }}
+{{- range $effect, $targets := $allow }}
+- name: MESHFOLD_ALLOW_{{ upper $effect }}
+  value: {{ join "," $targets | quote }}
+{{- end }}
+{{- end }}
 {{- with $.Values.broker.externalUrl }}
 - name: MESHFOLD_INVITE_NATS
   value: {{ . | quote }}
@@ -150,6 +160,14 @@
   securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
   volumeMounts:
     {{- include "meshfold.mounts" $ | nindent 4 }}
+    {{- with $part.gateway }}
+    {{- if .files }}
+    - {name: gateway, mountPath: /etc/meshfold/gateway, readOnly: true}
+    {{- end }}
+    {{- if .existingSecret }}
+    - {name: gateway-secrets, mountPath: /etc/meshfold/secrets, readOnly: true}
+    {{- end }}
+    {{- end }}
     {{- /* A voter joins by itself, and runs no app of the user. Only workers have a name. */}}
     {{- if not $part.name }}
     - {name: join, mountPath: /etc/meshfold/join}

@@ -15,7 +15,7 @@ from meshfold.consensus.commands import Command as Command
 from meshfold.consensus.commands import Op as Op
 from meshfold.consensus.elections import Elections as Elections
 from meshfold.consensus.fence import Fence
-from meshfold.consensus.fence import Sink as Sink
+from meshfold.consensus.fence import FencedSink as FencedSink
 from meshfold.consensus.leading import Leading as Leading
 from meshfold.consensus.lease_table import Busy as Busy
 from meshfold.consensus.lease_table import Holder as Holder

@@ -20,13 +20,13 @@ from meshfold.core.errors import ConfigError, Fenced, QueueFull, StoreDamaged
 from meshfold.core.files import sync_path
 from meshfold.core.formats import Format
 
-__all__ = ("Fence", "Sink")
+__all__ = ("Fence", "FencedSink")
 
 #: How many elections one file can store.
 ELECTIONS_MAX: Final = 1024
 
 
-class Sink(Protocol):
+class FencedSink(Protocol):
     """Receives the effects of a leader and stores the highest token that it has accepted."""
 
     def admit(self, token: Token) -> Awaitable[None] | None:

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any, Protocol
 
 from meshfold.consensus.candidate import Candidate, Lease
-from meshfold.consensus.fence import Sink
+from meshfold.consensus.fence import FencedSink
 from meshfold.core.errors import NotLeader, WiringError
 
 __all__ = ("Leading",)
@@ -40,7 +40,7 @@ class Leading:
     def __init__(
         self,
         candidate: Callable[[], Candidate],
-        barrier: Iterable[Sink],
+        barrier: Iterable[FencedSink],
         run: Callable[[Coroutine[Any, Any, Any]], Pending],
     ) -> None:
         self._candidate = candidate

@@ -3,7 +3,9 @@
 {{- $workers := dict }}
 {{- range include "meshfold.workers" . | fromJsonArray }}
 {{- $selector := include "meshfold.componentSelector" (list $ .name) | replace ": " "=" | replace "\"" "" | replace "\n" "," }}
-{{- $_ := set $workers .name (dict "selector" $selector) }}
+{{- $worker := dict "selector" $selector }}
+{{- if .gateway.files }}{{ $_ := set $worker "has_volume" true }}{{ end }}
+{{- $_ := set $workers .name $worker }}
 {{- end }}
 {{- $root := .Values.mesh.root }}
 {{- $plan := dict "mesh" .Values.mesh.name "url" (include "meshfold.brokerUrl" .) "voters" .Values.voters.replicas "workers" $workers }}

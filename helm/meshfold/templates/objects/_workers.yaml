@@ -46,9 +46,37 @@ spec:
             secretName: "{{ include "meshfold.fullname" $ }}-mesh"
             items: [{key: "token.{{ .name }}", path: token}]
             defaultMode: 0440
+        {{- with .gateway.existingSecret }}
+        - name: gateway-secrets
+          secret: {secretName: {{ . | quote }}, defaultMode: 0440}
+        {{- end }}
+        {{- if .gateway.files }}
+        - name: gateway
+          configMap: {name: "{{ include "meshfold.fullname" $ }}-{{ .name }}"}
+        - name: state
+          persistentVolumeClaim: {claimName: "{{ include "meshfold.fullname" $ }}-{{ .name }}"}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
+data: {{ toJson .gateway.files }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  {{- include "meshfold.metadata" $component | nindent 2 }}
+  annotations: {helm.sh/resource-policy: keep}
+spec:
+  accessModes: {{ toJson $.Values.voters.persistence.accessModes }}
+  {{- with $.Values.voters.persistence.storageClass }}
+  storageClassName: {{ . | quote }}
+  {{- end }}
+  resources: {requests: {storage: {{ .gateway.size | quote }}}}
+        {{- else }}
         # The pod that replaces this one joins again, with another name.
         - name: state
           emptyDir: {}
+        {{- end }}
 {{- include "meshfold.disruptionBudget" $component }}
 {{- if .autoscaling.enabled }}
 ---

@@ -142,6 +142,25 @@ class Effects:
         if program not in self.programs:
             raise _denied("programs", program)
 
+    def check(self, effect: str, target: str) -> None:
+        """Check a target of `files`, `devices`, `connect`, `listen` or `secrets`. A variable is `$NAME`.
+
+        :raises EffectDenied: if it is not allowed, or the effect is another one
+        :raises WiringError: if an address is not `host:port`
+        """
+        checks = {
+            "files": self.check_path,
+            "devices": self.check_device,
+            "connect": self.check_connect,
+            "listen": self.check_listen,
+            "secrets": self.check_secret,
+        }
+        is_variable = effect == "secrets" and target.startswith("$")
+        if effect not in checks or (is_variable and target not in self.secrets):
+            raise _denied(effect, target)
+        if not is_variable:
+            checks[effect](target)
+
     def _check(self, effect: str, allowed: Sequence[str], host: str, port: int) -> None:
         if not {(host, port), (host, None)} & set(map(split_address, allowed)):
             raise _denied(effect, f"{host}:{port}")

@@ -32,8 +32,8 @@ class Bridge(Supervised, ABC):
     #: why it gets nothing, if its node has found that out
     hint = ""
 
-    def __init__(self, route: Route[Any], parent: Scope) -> None:
-        super().__init__(parent, f"the bridge of {route.text}")
+    def __init__(self, route: Route[Any], parent: Scope, what: str = "") -> None:
+        super().__init__(parent, what or f"the bridge of {route.text}")
         self.route = route
         self._pid = os.getpid()
         #: the bridge that has taken its place

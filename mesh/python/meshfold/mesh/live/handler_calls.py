@@ -92,6 +92,8 @@ class HandlerCalls(Generic[T]):
         self.waiting = 0
         self._failing = 0
         self._workers = 0
+        #: the events of the running call, if the concurrency is 1
+        self.taken: Sequence[WaitingEvent[T]] = ()
         #: the first event of each running call, with the time at which it began
         self._running: dict[WaitingEvent[T], float] = {}
         self._is_watched = False
@@ -149,6 +151,7 @@ class HandlerCalls(Generic[T]):
     async def _attempt(
         self, taken: list[WaitingEvent[T]], guard: AbstractAsyncContextManager[None] | None
     ) -> None:
+        self.taken = taken
         self._running[taken[0]] = self._scope.loop.time()
         self._add_worker()
         if not self._is_watched:
@@ -161,6 +164,7 @@ class HandlerCalls(Generic[T]):
                 async with guard:
                     error = await self._call(taken)
         finally:
+            self.taken = ()
             del self._running[taken[0]]
             self._changed.set()
         if error is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -62,6 +63,10 @@ class NetworkHost:
         scope = self._scope.child(f"window of {share.route.text} for {reader}")
         find = partial(self._discovery.find, name=reader)
         return ReaderWindow(self._me, self._trust, scope, self._requester, find, share, reader, capacity)
+
+    def pausing_sources(self) -> AbstractAsyncContextManager[None]:
+        """Return a block during which no source of the node publishes. They stay connected."""
+        return self._store.routes.source_gate
 
     async def attach(self, network: str, note: Note, *, restore: bool) -> None:
         """Save the states of a network's actors with the node's positions from now on. See `Committer.attach`."""

@@ -34,8 +34,8 @@ from meshfold.mesh.member.enrolment.find_enrolment import find_enrolment
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.node.calling import MakesCalls
 from meshfold.mesh.node.cancel_scope import CancelScope, is_requested_end
+from meshfold.mesh.node.connecting import RunsConnectors
 from meshfold.mesh.node.declaring_work import DeclaresWork
-from meshfold.mesh.node.everyday import Everyday
 from meshfold.mesh.node.handling import HandlesEvents
 from meshfold.mesh.node.inspector import Inspector
 from meshfold.mesh.node.loop_thread import LoopThread
@@ -71,7 +71,7 @@ def _text(path: str | Path | None) -> str | None:
     return None if path is None else str(path)
 
 
-class Node(Everyday, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory):
+class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory):
     """A member of a mesh: a local graph, and bridges that carry its routes.
 
     Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With `with` it runs in its own

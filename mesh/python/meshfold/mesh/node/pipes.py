@@ -129,6 +129,11 @@ class Pipes:
                 other.move_to(graph)
         self._scope.call_soon_threadsafe(self._read)
 
+    def note_written(self, route: Route[Any]) -> None:
+        """Let pipelines use the events of a route as this node publishes them, because its cuts have them."""
+        with self._lock:
+            self._written.add(route.address)
+
     def _from_mesh(self, operator: MovableOperator) -> list[Route[Any]]:
         return [
             route for route in operator.inputs if not is_private(route) and route.address not in self._written

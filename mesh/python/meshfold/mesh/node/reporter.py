@@ -7,7 +7,7 @@ import shutil
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
 
@@ -44,6 +44,9 @@ from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.voter.ending_rights import ending_rights
 from meshfold.mesh.voter.voter_role import VoterRole
 from meshfold.security import Identity, Opener
+
+if TYPE_CHECKING:
+    from meshfold.mesh.connecting.runs import ConnectorRuns
 
 __all__ = ("Reporter",)
 
@@ -95,6 +98,8 @@ class Reporter:
         self._sums: dict[object, _Sums] = {}
         self._host = socket.gethostname()
         self._link: Callable[[Identity], LinkReport | None] = lambda sender: None
+        #: None until the node has a source or a sink
+        self.connectors: ConnectorRuns | None = None
 
     def show_link(self, section: Callable[[Identity], LinkReport | None]) -> None:
         """Add the link that this node runs to its reports. `section` gets the asker."""
@@ -122,6 +127,7 @@ class Reporter:
         files = list(own_files(me.context))
         echo_age_s = self._receiver.echo_age_s()
         grant_ends = (link.not_after_ms for grant in me.grants.values() for link in grant.links)
+        connectors = [] if self.connectors is None else self.connectors.rows()
         return Report(
             name=me.name,
             id=me.identity.tag.hex(),
@@ -157,6 +163,7 @@ class Reporter:
             ),
             totals=sums.totals,
             work=[row for row in self._failover.task_rows() if sight.may_read(row.route)],
+            connectors=[row for row in connectors if sight.may_read(row.route)],
             declares=self._failover.declared(),
             campaigns=self._failover.electorate.campaigns(),
             leads=self._failover.electorate.leads(),

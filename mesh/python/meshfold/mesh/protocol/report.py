@@ -6,7 +6,7 @@ pages (`route_rows`). A node leaves out the routes whose metadata the asker may 
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -18,7 +18,17 @@ from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.problem import Problem
 from meshfold.mesh.protocol.route_rows import Rows
 
-__all__ = ("REPORT", "AskReport", "DiskSpace", "MemberRow", "Report", "SavedTask", "TaskRow", "VoterReport")
+__all__ = (
+    "REPORT",
+    "AskReport",
+    "ConnectorRow",
+    "DiskSpace",
+    "MemberRow",
+    "Report",
+    "SavedTask",
+    "TaskRow",
+    "VoterReport",
+)
 
 
 class DiskSpace(Record, frozen=True):
@@ -45,6 +55,20 @@ class TaskRow(Record, frozen=True):
     task: ElectionName
     counters: Counts
     gauges: Counts
+
+
+class ConnectorRow(Record, frozen=True):
+    """A source or a sink of a node. Only members that may read its route see the row."""
+
+    name: ElectionName
+    kind: Literal["source", "sink"]
+    route: Name
+    #: `standby` while it waits for its lease
+    state: Literal["connecting", "connected", "standby"]
+    #: since it was started
+    counters: Counts
+    #: when its peer last gave or took something
+    worked_ms: Figure | None = None
 
 
 class SavedTask(Record, frozen=True):
@@ -120,6 +144,7 @@ class Report(Record, frozen=True, kw_only=True):
     shared: Figure = 0
     totals: FlowTotals = FlowTotals()
     work: list[TaskRow] = []
+    connectors: list[ConnectorRow] = []
     #: the names of the work that it declares, whether that runs, waits or has failed
     declares: list[ElectionName] = []
     #: the elections in which it is a candidate, with the seconds since it last knew of a leader, and those that it leads

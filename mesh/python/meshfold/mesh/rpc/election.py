@@ -13,12 +13,12 @@ from meshfold.consensus import (
     LEASE_S,
     Busy,
     Candidate,
+    FencedSink,
     Granted,
     Leadership,
     Leading,
     Lease,
     LeaseTiming,
-    Sink,
     Token,
     check_lease,
     check_name,
@@ -167,7 +167,7 @@ class Election:
     def _candidate(self, lease_s: float) -> Candidate:
         return Candidate(self._name, self._electorate(), self._clock, lease_s)
 
-    def lead(self, *, lease: Duration = LEASE_S, barrier: Iterable[Sink] = ()) -> Leading:
+    def lead(self, *, lease: Duration = LEASE_S, barrier: Iterable[FencedSink] = ()) -> Leading:
         """Lead while a block runs: `async with election.lead() as lease`, or `with`.
 
         Before the block runs, this node has won the election, and the sinks of `barrier` have accepted its token, so a former

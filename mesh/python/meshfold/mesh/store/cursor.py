@@ -124,10 +124,11 @@ class Cursor:
         """The id of the last order."""
         return self._begun.obeyed
 
-    async def open(self, unsaved: bytes | None = None) -> None:
+    async def open(self, unsaved: bytes | None = None, *, start: Position | None = None) -> None:
         """Load what was saved. Raises as `LocalStore`.
 
         :param unsaved: a newer note with the position than that on the disk
+        :param start: a position that replaces the saved one
         """
         if self.options.name is not None:
             saved = await self._store.note(self.key)
@@ -136,6 +137,8 @@ class Cursor:
             if note := unsaved or saved:
                 self._begun = msgspec.msgpack.decode(note, type=_SavedPlace)
                 self._seeking = None
+            if start is not None:
+                self._begun = _SavedPlace(start, True, self._begun.obeyed, self._begun.skipped)
             await self.letters.load(self._store)
             await self.guard.load()
             self._report_letters()

@@ -77,8 +77,11 @@ class HandlerRead(CursorRead):
         stored = self._log.stored_as(self.route)
         if not self._trust.allows(Action.OWN, stored):
             self._trust.require(Action.PAYLOAD_OPEN, stored)
-        await self.cursor.open()
+        await self._open_cursor()
         await self.cursor.start(saves=True)
+
+    async def _open_cursor(self) -> None:
+        await self.cursor.open()
 
     async def _wait_for_room(self) -> None:
         await self._calls.wait_for_room()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -41,7 +42,9 @@ from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions, ShareOptions
 from meshfold.mesh.store.outgoing import DurableShare
 from meshfold.mesh.store.payloads import StoredPayloads
+from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.readers import NamedReaders
+from meshfold.mesh.store.sink_read import SinkRead
 from meshfold.mesh.store.source import Source
 from meshfold.mesh.store.tail import TailRead
 from meshfold.mesh.store.writer import RouteWriter
@@ -87,6 +90,8 @@ class DurableRoutes:
             me.graph, me.clock, records.problems, scope, LocalStore(me.store.restart_state.folder / FILE)
         )
         self.earlier = EarlierOutboxes(me, scope.child("earlier outboxes"), log, self.committer)
+        #: held by the source that publishes, or by whoever pauses all of them
+        self.source_gate = asyncio.Lock()
         self._shares: dict[str, DurableShare] = {}
         self._reads: dict[str, DurableRead] = {}
         self._handlers: dict[str, HandlerRead] = {}
@@ -228,6 +233,22 @@ class DurableRoutes:
             options,
             spec,
         )
+        bridge.start()
+        return bridge
+
+    def read_for_sink(
+        self, scope: Scope, route: Route[Any], options: ReadOptions, spec: HandlerSpec, start: Position | None
+    ) -> SinkRead:
+        """Read a route from the store for one connection of a sink. Raises as `handle`.
+
+        :param start: None is the position that this node has saved
+        """
+        self._require_folder(route)
+        key = f"{route.address} {options.name}"
+        bridge = self._bridges.stored[key] = self._handlers[key] = SinkRead(
+            self._me, self._trust, self._records, scope, self.log, None, self.committer, route, options, spec
+        )
+        bridge.start_at = start
         bridge.start()
         return bridge
 

@@ -58,6 +58,7 @@ class _Collector:
         yield from _route_metrics(self._reports)
         yield from _outbox_metrics(self._reports)
         yield from _work_metrics(self._reports)
+        yield from _connector_metrics(self._reports)
         yield from _mesh_metrics(self._reports)
 
 
@@ -274,6 +275,27 @@ def _work_metrics(reports: list[Report]) -> Iterator[Metric]:
         lambda row: row.gauges,
         "Jobs, dead letters and consumers of the work queues that run here.",
         by="what",
+    )
+
+
+def _connector_metrics(reports: list[Report]) -> Iterator[Metric]:
+    each = _Table(
+        ("node", "kind", "connector"),
+        [((report.name, row.kind, row.name), row) for report in reports for row in report.connectors],
+    )
+    yield each.gauge(
+        "meshfold_connector_state", lambda row: {row.state: 1}, "State of a source or a sink.", by="state"
+    )
+    yield each.counter(
+        "meshfold_connector_events",
+        lambda row: row.counters,
+        "What a source or a sink has counted.",
+        by="what",
+    )
+    yield each.gauge(
+        "meshfold_connector_success_timestamp_seconds",
+        lambda row: None if row.worked_ms is None else row.worked_ms / 1000,
+        "When its peer last gave or took something, Unix time.",
     )
 
 

@@ -384,7 +384,7 @@ def run(
         Path | None, typer.Option("--token-file", help="join with this token if the folder holds no identity")
     ] = None,
     app_name: Annotated[
-        str | None, typer.Option("--app", help="sampler, reader or package.module:function")
+        str | None, typer.Option("--app", help="sampler, reader, a gateway file, or package.module:function")
     ] = None,
     read: Annotated[list[str] | None, typer.Option("--read", help="a route to bridge in")] = None,
     health_listen: HealthListen = None,

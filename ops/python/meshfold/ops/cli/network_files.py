@@ -19,7 +19,7 @@ from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.base.user_modules import import_user_module
 from meshfold.ops.packs import Packs
 
-__all__ = ("actors_of", "load", "review")
+__all__ = ("actors_of", "findings_of", "load", "review")
 
 
 def actors_of(modules: list[str] | None) -> dict[str, Any]:
@@ -76,16 +76,18 @@ def review(file: Path, modules: list[str] | None, config: Path | None) -> dict[s
         net = empty(spec.name)
         Loader(empty, actors_of(modules), Packs.open(config), errors).declare(net, spec, "")
         try:
-            uses = {} if errors else {info.name: info.use for info in net.actors()}
+            findings = findings_of(None if errors else net)
         except MeshfoldError as error:
-            uses = {}
+            findings = findings_of(None)
             errors = [error]
-        warnings = [] if errors else net.check()
+    return {"network": spec.name, "actors": len(spec.actors), "errors": list(map(str, errors)), **findings}
+
+
+def findings_of(net: Network | None) -> dict[str, list[str]]:
+    """Return the `warnings` of a network, and the `effects` of its templates. Raises as `Network.actors`."""
+    uses = {} if net is None else {info.name: info.use for info in net.actors()}
+    placeholders = [f"{name} is a placeholder" for name, use in uses.items() if use == PLACEHOLDER]
     return {
-        "network": spec.name,
-        "actors": len(spec.actors),
-        "errors": [str(error) for error in errors],
-        "warnings": warnings
-        + [f"{name} is a placeholder" for name, use in uses.items() if use == PLACEHOLDER],
+        "warnings": [*(() if net is None else net.check()), *placeholders],
         "effects": effects_of(uses.values()),
     }

@@ -9,22 +9,28 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from meshfold.core import Event
-from meshfold.core.actors import Network
-from meshfold.core.errors import EffectDenied
+from meshfold.core.actors import Effects, Network
+from meshfold.core.errors import ConfigError, EffectDenied
 from meshfold.core.logs import printable
+from meshfold.core.stores import Keyspace
+from meshfold.mesh.member.config.settings import load_allow_settings
+from meshfold.ops.cli.network_files import load
 from meshfold.ops.cli.options import Invocation
 from meshfold.ops.cli.support import put, say
 from meshfold.ops.packs import Packs
 
-__all__ = ("joined", "naming_options", "serve")
+if TYPE_CHECKING:
+    from meshfold.mesh import Node
+
+__all__ = ("Where", "run_gateway", "run_network")
 
 #: Seconds between two looks at signals and reports, and between two samples of `--watch`.
 LOOK_S: Final = 0.1
@@ -33,29 +39,87 @@ WATCH_S: Final = 1.0
 REPORTS_MAX: Final = 2048
 
 
+class Where(NamedTuple):
+    """The options that say on which node a file runs, and what it may use."""
+
+    call: Invocation
+    node: str | None
+    folder: Path | None
+    config: Path | None
+    allowed: Mapping[str, Any]
+
+    @property
+    def has_node(self) -> bool:
+        """Whether it runs on a mesh."""
+        return self.node is not None or self.folder is not None
+
+    def open_node(self) -> Node:
+        """Return the node, not yet connected."""
+        from meshfold.mesh import Node
+
+        call = self.call
+        return Node.open(
+            self.node,
+            context=call.context,
+            config=self.config,
+            nats=call.nats,
+            creds=call.creds,
+            state_dir=self.folder,
+            wait=math.inf,
+        )
+
+
+def run_network(
+    file: Path,
+    modules: list[str] | None,
+    where: Where,
+    store: Path | None,
+    *,
+    for_s: float | None,
+    once: bool,
+    watch: bool,
+) -> bool:
+    """Run a file that is no gateway. Returns as `_serve`."""
+    allowed = load_allow_settings(where.config, where.allowed)
+    packs = Packs.open(where.config)
+    effects = Effects(**msgspec.structs.asdict(allowed))
+    options: dict[str, Any] = {"effects": effects, "packs": packs}
+    with contextlib.ExitStack() as held, _naming_options():
+        if where.has_node:
+            from meshfold.mesh import NodePlacement
+
+            # Mistakes in the file are found before the node connects.
+            load(file, modules, **options).graph.close()
+            node = held.enter_context(where.open_node())
+            for pack in packs.used_unsigned:
+                node.admin.note_unsigned_pack(pack)
+            options |= {"graph": node.graph, "placement": NodePlacement(node)}
+        if store is not None:
+            options["store"] = held.enter_context(Keyspace(store))
+        net = load(file, modules, **options)
+        return _serve(net, for_s=for_s, once=once, watch=watch, as_json=where.call.as_json)
+
+
+def run_gateway(
+    file: Path, modules: list[str] | None, where: Where, for_s: float | None, *, has_other_options: bool
+) -> None:
+    """Run a gateway until a signal, or for some seconds."""
+    from meshfold.connectors.gateway.running import Gateway
+    from meshfold.ops.cli.gateways import serve_gateway, surroundings_of
+
+    if has_other_options or not where.has_node:
+        raise ConfigError(
+            f"{file} is a gateway, which keeps its events and states in the folder of a node",
+            fix="name that with --node or --dir, and leave out --store, --once and --watch",
+            item="--node",
+        )
+    gateway = Gateway(file, surroundings_of(where.config, modules, where.allowed))
+    with _naming_options():
+        serve_gateway(gateway, where.open_node, for_s)
+
+
 @contextlib.contextmanager
-def joined(
-    call: Invocation, name: str | None, folder: Path | None, config: Path | None, packs: Packs
-) -> Generator[dict[str, Any]]:
-    """Connect a node, and yield the options that place a network on it."""
-    from meshfold.mesh import Node, NodePlacement
-
-    with Node.open(
-        name,
-        context=call.context,
-        config=config,
-        nats=call.nats,
-        creds=call.creds,
-        state_dir=folder,
-        wait=math.inf,
-    ) as node:
-        for pack in packs.used_unsigned:
-            node.admin.note_unsigned_pack(pack)
-        yield {"graph": node.graph, "placement": NodePlacement(node)}
-
-
-@contextlib.contextmanager
-def naming_options() -> Generator[None]:
+def _naming_options() -> Generator[None]:
     """Let an effect that is denied name the option that allows it."""
     try:
         yield
@@ -63,7 +127,7 @@ def naming_options() -> Generator[None]:
         raise EffectDenied(error.what, fix=f"allow it with --allow-{error.effect}", **error.fields) from None
 
 
-def serve(net: Network, *, for_s: float | None, once: bool, watch: bool, as_json: bool) -> bool:
+def _serve(net: Network, *, for_s: float | None, once: bool, watch: bool, as_json: bool) -> bool:
     """Run a network, drain it and stop it. Return False if events are left, or with `once` if a tick has failed."""
     output = _Output(net, as_json)
     if not watch:

@@ -1,9 +1,9 @@
-"""`meshfold network`: run, check, draw, watch and import networks of actors."""
+"""`meshfold network`: run, check, probe, draw, watch and import networks of actors and gateways."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import typer
 from meshfold.ops.cli.options import AsJson, Invocation, on_mesh
@@ -20,6 +20,16 @@ Actors = Annotated[
     typer.Option("--actors", help="a Python file or module with your own actors; can be repeated"),
 ]
 For = Annotated[str | None, typer.Option("--for", help="stop after this time, such as 15s")]
+AllowFiles = Annotated[
+    list[str] | None, typer.Option(help="a folder that templates and connectors may read and write")
+]
+AllowConnect = Annotated[
+    list[str] | None, typer.Option(help="a host:port that may be reached by other protocols than HTTP")
+]
+AllowDevices = Annotated[list[str] | None, typer.Option(help="a device or a bus that may be opened")]
+AllowSecrets = Annotated[
+    list[str] | None, typer.Option(help="a folder with secrets, or a variable as '$NAME'")
+]
 
 
 @app.command()
@@ -36,21 +46,15 @@ def run(
         Path | None, typer.Option("--dir", help="the folder of that node, if it has joined")
     ] = None,
     store: Annotated[Path | None, typer.Option(help="keep states and waiting events in this file")] = None,
-    allow_files: Annotated[
-        list[str] | None, typer.Option(help="a folder that templates may read and write")
-    ] = None,
+    allow_files: AllowFiles = None,
     allow_http: Annotated[list[str] | None, typer.Option(help="a host:port that templates may call")] = None,
     allow_listen: Annotated[
-        list[str] | None, typer.Option(help="a host:port on which templates may listen")
+        list[str] | None, typer.Option(help="a host:port on which something may listen")
     ] = None,
-    allow_connect: Annotated[
-        list[str] | None, typer.Option(help="a host:port that may be reached by other protocols than HTTP")
-    ] = None,
-    allow_devices: Annotated[list[str] | None, typer.Option(help="a device that may be opened")] = None,
+    allow_connect: AllowConnect = None,
+    allow_devices: AllowDevices = None,
+    allow_secrets: AllowSecrets = None,
     allow_programs: Annotated[list[str] | None, typer.Option(help="a program that may be started")] = None,
-    allow_secrets: Annotated[
-        list[str] | None, typer.Option(help="a folder with secrets, or a variable as '$NAME'")
-    ] = None,
     for_: For = None,
     once: Annotated[bool, typer.Option("--once", help="stop when the initial events are processed")] = False,
     watch: Annotated[
@@ -60,40 +64,21 @@ def run(
 ) -> None:
     """Run a network until SIGTERM or Ctrl-C, then drain it. Prints a line for each value of an exposed output.
 
-    Exit code 1 if it could not drain, or with --once if a tick failed.
+    Exit code 1 if it could not drain, or with --once if a tick failed. A gateway needs --node or --dir, and follows the changes
+    of its file.
 
     Example: meshfold network run desk.toml --once
     """
-    import contextlib
-
-    from meshfold.core.actors import Effects
-    from meshfold.core.stores import Keyspace
-    from meshfold.ops.cli.network_files import load
-    from meshfold.ops.cli.network_run import joined, naming_options, serve
-    from meshfold.ops.packs import Packs
+    from meshfold.connectors.gateway.document import is_gateway
+    from meshfold.ops.cli.network_run import Where, run_gateway, run_network
 
     for_s = None if for_ is None else parse_duration(for_, "--for")
-    effects = Effects(
-        files=allow_files or (),
-        http=allow_http or (),
-        listen=allow_listen or (),
-        connect=allow_connect or (),
-        devices=allow_devices or (),
-        programs=allow_programs or (),
-        secrets=allow_secrets or (),
-    )
-    packs = Packs.open(config)
-    with contextlib.ExitStack() as held, naming_options():
-        options: dict[str, Any] = {"effects": effects, "packs": packs}
-        if node is not None or folder is not None:
-            # Mistakes in the file are found before the node connects.
-            load(file, actors, **options).graph.close()
-            options |= held.enter_context(joined(call, node, folder, config, packs))
-        if store is not None:
-            options["store"] = held.enter_context(Keyspace(store))
-        holds = serve(
-            load(file, actors, **options), for_s=for_s, once=once, watch=watch, as_json=call.as_json
-        )
+    allowed = {"files": allow_files, "http": allow_http, "listen": allow_listen, "connect": allow_connect}
+    allowed |= {"devices": allow_devices, "programs": allow_programs, "secrets": allow_secrets}
+    where = Where(call, node, folder, config, allowed)
+    if is_gateway(file):
+        return run_gateway(file, actors, where, for_s, has_other_options=once or watch or store is not None)
+    holds = run_network(file, actors, where, store, for_s=for_s, once=once, watch=watch)
     raise typer.Exit(0 if holds else 1)
 
 
@@ -107,18 +92,72 @@ def check(
 ) -> None:
     """Find unknown names, type errors, cycles, orphans and unbounded state. Starts no actor. Exit code 1 for errors.
 
+    For a gateway it also lists what must be allowed and installed, and the rules of its node. It reads no secret.
+
     Example: meshfold network check desk.toml
     """
+    import json
+    import shlex
+
+    from meshfold.connectors.gateway.document import is_gateway
     from meshfold.ops.cli.network_files import review
 
-    reviewed = review(file, actors, config)
+    if is_gateway(file):
+        from meshfold.ops.cli.gateways import review_gateway
+
+        reviewed = review_gateway(file, actors, config)
+    else:
+        reviewed = review(file, actors, config)
     lines = [f"{kind}: {text}" for kind in ("error", "warning") for text in reviewed[f"{kind}s"]]
     lines += [f"needs --allow-{effect}" for effect in reviewed["effects"]]
-    lines.append(
-        f"{file}: {reviewed['actors']} actors, {len(reviewed['errors'])} errors, {len(reviewed['warnings'])} warnings"
-    )
+    if needs := reviewed.get("needs"):
+        for effect, targets in needs["allow"].items():
+            lines += [f"needs --allow-{effect} {shlex.quote(target)}" for target in targets]
+        lines += [f"needs the extra meshfold[{extra}]" for extra in needs["extras"]]
+        lines += [f"needs the rule {key} = {json.dumps(texts)}" for key, texts in needs["rules"].items()]
+    counts = [f"{reviewed[kind]} {kind}" for kind in ("sources", "actors", "sinks") if kind in reviewed]
+    counts += [f"{len(reviewed[kind])} {kind}" for kind in ("errors", "warnings")]
+    lines.append(f"{file}: {', '.join(counts)}")
     emit(reviewed, as_json=as_json, lines=lambda _: lines)
     raise typer.Exit(1 if reviewed["errors"] or (strict and reviewed["warnings"]) else 0)
+
+
+@app.command()
+def probe(
+    file: File,
+    actors: Actors = None,
+    timeout: Annotated[str, typer.Option(help="how long to wait for each source")] = "10s",
+    allow_files: AllowFiles = None,
+    allow_connect: AllowConnect = None,
+    allow_devices: AllowDevices = None,
+    allow_secrets: AllowSecrets = None,
+    config: Config = None,
+    as_json: AsJson = False,
+) -> None:
+    """Read each source of a gateway once, and print its values. It needs no mesh, and disturbs no session of a running gateway.
+
+    Exit code 1 if a source gives nothing, or a reading is not good.
+
+    Example: meshfold network probe gateway.toml --allow-connect press.local:502
+    """
+    import asyncio
+
+    import msgspec
+    from meshfold.connectors.gateway import probe as probing
+    from meshfold.ops.cli.gateways import checked_plan, probe_lines, surroundings_of
+
+    allowed = {
+        "files": allow_files,
+        "connect": allow_connect,
+        "devices": allow_devices,
+        "secrets": allow_secrets,
+    }
+    surroundings = surroundings_of(config, actors, allowed)
+    plan = checked_plan(file, surroundings, with_sinks=False)
+    probed = asyncio.run(probing.probe(plan, parse_duration(timeout, "--timeout")))
+    emit({"sources": msgspec.to_builtins(probed)}, as_json=as_json, lines=lambda _: probe_lines(probed))
+    is_good = all(own.readings and all(item.quality == "good" for item in own.readings) for own in probed)
+    raise typer.Exit(0 if is_good else 1)
 
 
 @app.command()
@@ -136,10 +175,16 @@ def show(
 
     Example: meshfold network show desk.toml --as svg
     """
+    from meshfold.connectors.gateway.document import is_gateway
     from meshfold.ops.cli.network_files import load
     from meshfold.ops.packs import Packs
 
-    net = load(file, actors, packs=Packs.open(config))
+    if is_gateway(file):
+        from meshfold.ops.cli.gateways import actors_in
+
+        net = actors_in(file, actors, config)
+    else:
+        net = load(file, actors, packs=Packs.open(config))
     diagram = net.diagram(kind, expand=expand)
     emit(
         {"network": net.name, "kind": kind, "diagram": diagram},

@@ -9,7 +9,7 @@ import os
 import signal
 import time
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshfold.core import escape_token
 from meshfold.core.errors import ConfigError, MeshfoldError, WiringError
@@ -17,6 +17,7 @@ from meshfold.mesh.base.files import read_named_text
 from meshfold.mesh.base.folders import FolderLock, state_folder
 from meshfold.mesh.member.config import NodeSettings, configured_login, configured_tls, load_settings
 from meshfold.mesh.member.config.find_mesh import find_mesh
+from meshfold.mesh.member.config.settings import GATEWAY_SUFFIXES
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.mesh.node import Node
@@ -26,6 +27,9 @@ from meshfold.mesh.protocol.report import Report
 from meshfold.ops.cli.support import configure_logs, say
 from meshfold.security import Identity
 from meshfold.security.join import TOKEN_TEXT_MAX
+
+if TYPE_CHECKING:
+    from meshfold.connectors.gateway.running import Gateway
 
 __all__ = ("run_in_foreground",)
 
@@ -41,12 +45,26 @@ def run_in_foreground(config: Path | None, options: dict[str, Any], wait_s: floa
     configure_logs(settings.log_level, settings.log_format)
     if settings.dir is None:
         raise ConfigError("a node needs a folder for its state", fix="name one with --dir", item="dir")
-    app = _with_traceback(load_app(settings.app, settings.read))
+    gateway = _gateway_of(settings.app, config)
+    app = _with_traceback(load_app(settings.app, settings.read) if gateway is None else gateway.run)
     # At once, because the app may be upgraded on the disk while this process waits for the mesh.
     options = options | {"app_version": settings.app_version or find_app_version(settings.app or "")}
     # Process 1 of a container ignores signals without a handler. This one makes it stoppable while it joins and connects.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    asyncio.run(_run(config, options, settings, state_folder(Path(settings.dir)), app, wait_s))
+    while True:
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
+        asyncio.run(_run(config, options, settings, state_folder(Path(settings.dir)), app, wait_s))
+        if gateway is None or not gateway.take_wish_for_new_node():
+            return
+
+
+def _gateway_of(app: str | None, config: Path | None) -> Gateway | None:
+    """Return the gateway, if the app is a file."""
+    if app is None or not app.endswith(GATEWAY_SUFFIXES):
+        return None
+    from meshfold.connectors.gateway.running import Gateway
+    from meshfold.ops.cli.gateways import surroundings_of
+
+    return Gateway(Path(app), surroundings_of(config, None, {}))
 
 
 def _with_traceback(app: App) -> App:

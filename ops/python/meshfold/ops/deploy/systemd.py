@@ -7,12 +7,14 @@ import re
 import secrets
 import sys
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import write_private
+from meshfold.mesh.member.config.settings import load_allow_settings
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.init_mesh import NATS_PORT, NewMesh
 from meshfold.mesh.transport.broker import BrokerAccounts, find_server
@@ -128,7 +130,12 @@ def node_unit(name: str, user: str, folder: Path, options: Sequence[str], token:
     more = (
         # An app that is not installed is found in the user's home folder.
         "WorkingDirectory=-~",
-        f"ReadWritePaths={_quoted(folder)}",
+        " ".join(
+            (
+                f"ReadWritePaths={_quoted(folder)}",
+                *(_quoted(f"-{path}") for path in _allowed_folders(options)),
+            )
+        ),
         f"Environment={_quoted(f'MESHFOLD_CONTEXTS={folder}/contexts')} PYTHONUNBUFFERED=1",
         "EnvironmentFile=-/etc/default/%N",
     )
@@ -141,6 +148,13 @@ def node_unit(name: str, user: str, folder: Path, options: Sequence[str], token:
         more="\n".join(more),
     )
     return Unit(name, user, text, files)
+
+
+def _allowed_folders(options: Sequence[str]) -> list[str]:
+    """Return the folders that the settings of a node let its gateway file write. Raises `ConfigError` if they are invalid."""
+    words = [word for option in options for word in option.split("=", 1)]
+    config = next((Path(path) for word, path in pairwise(words) if word == "--config"), None)
+    return load_allow_settings(config, {}).files if config is not None and config.exists() else []
 
 
 def units_of_user(units: Path, user: str) -> list[str]:

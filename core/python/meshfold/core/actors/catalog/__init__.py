@@ -17,7 +17,18 @@ from meshfold.core.errors import WiringError
 __all__ = ("Parameter", "TemplateInfo", "effects_of", "template", "template_names", "templates")
 
 #: The modules that define templates. They are imported in this order, and only as far as needed.
-_GROUPS: Final = ("routing", "numbers", "lists", "values", "timers", "machine", "streams", "files", "http")
+_GROUPS: Final = (
+    "routing",
+    "numbers",
+    "lists",
+    "values",
+    "timers",
+    "operators",
+    "machine",
+    "streams",
+    "files",
+    "http",
+)
 
 
 def template(name: str, /, **parameters: Any) -> Blueprint:

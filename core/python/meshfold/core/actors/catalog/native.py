@@ -27,7 +27,7 @@ from meshfold.core.operators.expressions import form_of
 from meshfold.core.operators.stage import Port, Stage
 from meshfold.core.schema import Schema
 
-__all__ = ("native",)
+__all__ = ("config_class", "native")
 
 _Definition = Callable[..., Program]
 #: The kinds of schemas that the engine can encode.
@@ -45,7 +45,7 @@ def native(inputs: str, outputs: str, /, **example: Any) -> Callable[[_Definitio
 
         @functools.cache
         def kind() -> type[Actor]:
-            members = {"Config": _config_class(define), "__doc__": define.__doc__}
+            members = {"Config": config_class(define), "__doc__": define.__doc__}
             return type(name, (_Template,), {**members, "definition": (define, inputs, outputs)})
 
         return Entry(name, kind, inputs, outputs, example)
@@ -53,7 +53,8 @@ def native(inputs: str, outputs: str, /, **example: Any) -> Callable[[_Definitio
     return entry
 
 
-def _config_class(define: _Definition) -> type[msgspec.Struct]:
+def config_class(define: Callable[..., object]) -> type[msgspec.Struct]:
+    """Return the class with a field for each parameter of a function."""
     fields = [
         (own.name, own.annotation, msgspec.NODEFAULT if own.default is own.empty else own.default)
         for own in inspect.signature(define).parameters.values()

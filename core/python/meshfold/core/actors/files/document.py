@@ -21,9 +21,19 @@ from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.schema import Schema
 from msgspec import structs
 
-__all__ = ("FORMAT", "read_network", "schema_from", "value_from", "write_network")
+__all__ = (
+    "FORMAT",
+    "GATEWAY_KEYS",
+    "network_of",
+    "read_network",
+    "schema_from",
+    "value_from",
+    "write_network",
+)
 
 FORMAT: Final = "meshfold-network/1"
+#: The tables that only a node can run.
+GATEWAY_KEYS: Final = ("routes", "sources", "sinks")
 #: The types of generic ports that have a name. Others are written as descriptors.
 _TYPES: Final[dict[str, Any]] = {
     "float": float,
@@ -41,7 +51,17 @@ def read_network(data: bytes | str, syntax: Syntax, name: str) -> NetworkSpec:
     :param name: the name of the file, for errors
     :raises WiringError: with the line or path of what is not valid
     """
-    document = parse(data, syntax, name)
+    return network_of(parse(data, syntax, name), name)
+
+
+def network_of(document: dict[str, Any], name: str) -> NetworkSpec:
+    """As `read_network`, for a file that is parsed."""
+    if not document.keys().isdisjoint(GATEWAY_KEYS):
+        raise WiringError(
+            f"{name} has routes, sources or sinks, so it needs a node",
+            fix="run it with `meshfold network run FILE --node NAME`",
+            item=name,
+        )
     declared_format = document.pop("format", None)
     if declared_format != FORMAT:
         raise WiringError(

@@ -19,7 +19,7 @@ from meshfold.core.actors.state import Memory
 from meshfold.core.errors import WiringError
 from meshfold.core.model.failure_policy import Skip
 from meshfold.core.operators.engine_spec import EngineSpec
-from meshfold.core.operators.operator import Background, Installed, install
+from meshfold.core.operators.operator import Background, Installed, folds_of, install
 from meshfold.core.operators.stage import Stage
 
 if TYPE_CHECKING:
@@ -226,7 +226,11 @@ class InstalledActor(Background):
         why = "it is an actor of another kind"
         try:
             if saved.form == self._form:
-                return load_operator(self._host.graph, self.number, saved.stages, {})
+                folds = folds_of(self._host.graph, self.number)
+                own = len(saved.stages) - len(folds)
+                for fold, data in zip(folds, saved.stages[own:], strict=True):
+                    fold.load(data)
+                return load_operator(self._host.graph, self.number, saved.stages[:own], {})
             if not saved.waiting:
                 return None
         except WiringError as error:
@@ -259,7 +263,7 @@ class InstalledActor(Background):
     def save(self) -> Saved:
         """Return the state and the events that wait. Call it between two turns."""
         graph = self._host.graph
-        stages = save_operator(graph, self.number)
+        stages = [*save_operator(graph, self.number), *(fold.save() for fold in folds_of(graph, self.number))]
         if self.step is None:
             return Saved(self._form, stages, self.memory, waiting_in(graph, self.number), False)
         gauges = self.step.gauges()

@@ -27,15 +27,20 @@ from meshfold.mesh.base.folders import is_trusted
 
 __all__ = (
     "FILE_NAME",
+    "GATEWAY_SUFFIXES",
+    "AllowSettings",
     "NodeSettings",
     "PackSettings",
     "Settings",
     "json_schema",
+    "load_allow_settings",
     "load_pack_settings",
     "load_settings",
 )
 
 FILE_NAME: Final = "meshfold.toml"
+#: An `app` with such an ending is a gateway file.
+GATEWAY_SUFFIXES: Final = (".toml", ".json")
 FILE_BYTES_MAX: Final = 1024 * 1024
 #: The settings of `[node]` that are paths.
 _PATHS: Final = (
@@ -74,7 +79,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     key: str | None = None
     #: file that holds a join token, used when `dir` holds no identity
     join_token_file: str | None = None
-    #: what runs on the node: `sampler`, `reader`, or `package.module:function` of your own
+    #: what runs on the node: `sampler`, `reader`, a gateway file, or `package.module:function` of your own
     app: str | None = None
     #: the version of the app in `meshfold status`; none: that of its module or package
     app_version: str | None = None
@@ -95,11 +100,29 @@ class PackSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     dir: str | None = None
 
 
+class AllowSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """The table `[allow]`: what a network file may use outside the mesh."""
+
+    #: `host:port` of the peers of connectors, of the servers that templates call, and on which something may listen
+    connect: list[str] = msgspec.field(default_factory=list)
+    http: list[str] = msgspec.field(default_factory=list)
+    listen: list[str] = msgspec.field(default_factory=list)
+    #: serial ports and buses, such as `/dev/ttyUSB0` or `socketcan:can0`
+    devices: list[str] = msgspec.field(default_factory=list)
+    #: folders that may be read and written
+    files: list[str] = msgspec.field(default_factory=list)
+    #: programs that templates may start
+    programs: list[str] = msgspec.field(default_factory=list)
+    #: folders with the secrets that `$file` may name, and as `$NAME` the variables that `$env` may name
+    secrets: list[str] = msgspec.field(default_factory=list)
+
+
 class Settings(msgspec.Struct, forbid_unknown_fields=True):
     """The whole file."""
 
     node: NodeSettings = msgspec.field(default_factory=NodeSettings)
     packs: PackSettings = msgspec.field(default_factory=PackSettings)
+    allow: AllowSettings = msgspec.field(default_factory=AllowSettings)
 
 
 #: The setting of each variable. Variables with secrets are no settings; they are read where they are used.
@@ -141,6 +164,7 @@ _OTHER: Final = frozenset(
         "MESHFOLD_PASSPHRASE_FILE",
         "MESHFOLD_PACKS_DIR",
         "MESHFOLD_PACKS_TRUST",
+        *(f"MESHFOLD_ALLOW_{name.upper()}" for name in AllowSettings.__struct_fields__),
     }
 )
 _FOREIGN: Final = re.compile(r"MESHFOLD_(TEST|BENCH|JAEGER|NATS_CHART|SERVICE|PORT)")
@@ -172,6 +196,8 @@ def load_settings(
     if chosen is not None:
         _convert({**document, "node": node}, chosen)
         node |= {key: _beside(chosen, node[key]) for key in _PATHS if key in node}
+        if (node.get("app") or "").endswith(GATEWAY_SUFFIXES):
+            node["app"] = _beside(chosen, node["app"])
     for variable, value in _variables(environ).items():
         setting = _VARIABLES[variable]
         node[setting] = [part for part in value.split(",") if part] if setting == "read" else value
@@ -191,6 +217,24 @@ def load_pack_settings(path: Path | None = None) -> PackSettings:
     return PackSettings(
         trust=trust or settings.trust, dir=os.environ.get("MESHFOLD_PACKS_DIR") or settings.dir
     )
+
+
+def load_allow_settings(path: Path | None, options: Mapping[str, Any]) -> AllowSettings:
+    """Read what network files may use. The file is found, and errors are raised, as in `load_settings`.
+
+    The lists of the file, of the variables `MESHFOLD_ALLOW_*` with commas between their items, and of the options add up.
+    """
+    chosen = path or _default_file(os.environ)
+    allowed = AllowSettings() if chosen is None else _convert(_read(chosen), chosen).allow
+    if chosen is not None:
+        allowed.files = [_beside(chosen, folder) for folder in allowed.files]
+        allowed.secrets = [
+            name if name.startswith("$") else _beside(chosen, name) for name in allowed.secrets
+        ]
+    for name in AllowSettings.__struct_fields__:
+        variable = os.environ.get(f"MESHFOLD_ALLOW_{name.upper()}", "")
+        getattr(allowed, name).extend((*filter(None, variable.split(",")), *(options.get(name) or ())))
+    return allowed
 
 
 def _default_file(environ: Mapping[str, str]) -> Path | None:
@@ -266,6 +310,7 @@ def _convert(document: dict[str, Any], path: Path | None) -> Settings:
         (document, Settings),
         (document.get("node"), NodeSettings),
         (document.get("packs"), PackSettings),
+        (document.get("allow"), AllowSettings),
     )
     for table, kind in tables:
         known = list(kind.__struct_fields__)
@@ -277,7 +322,7 @@ def _convert(document: dict[str, Any], path: Path | None) -> Settings:
     except msgspec.ValidationError as error:
         # msgspec names the place only in its message.
         what, _, where = str(error).partition(" - at")
-        named = re.search(r"`\$\.(?:node\.|packs\.)?(\w+)", where)
+        named = re.search(r"`\$\.(?:node\.|packs\.|allow\.)?(\w+)", where)
         key = named[1] if named else "node"
         raise refusal(key, f"{key}: {what}", "`meshfold schema` shows what goes where") from None
 

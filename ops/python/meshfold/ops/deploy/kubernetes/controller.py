@@ -75,7 +75,9 @@ class Controller:
             if not ours and kind not in pod.plan.workers:
                 pod.delete(f"kind.{kind}")
             silent += sum(not row.alive for row in ours)
-            gone |= gone_members(ours, len(pods.get(kind, ())))
+            # A member with a volume comes back, unless another one has taken its place.
+            pods_min = int(kind in pod.plan.workers and pod.plan.workers[kind].has_volume)
+            gone |= gone_members(ours, max(len(pods.get(kind, ())), pods_min))
         self._gone = {member: self._gone.get(member, now) for member in gone}
         for member, since in self._gone.items():
             if now - since >= GONE_S:

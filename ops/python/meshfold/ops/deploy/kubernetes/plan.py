@@ -20,6 +20,8 @@ class Worker(msgspec.Struct, frozen=True):
 
     #: selects its pods
     selector: str
+    #: whether its member outlives its pod, as that of a gateway does
+    has_volume: bool = False
 
 
 class Plan(msgspec.Struct, frozen=True):

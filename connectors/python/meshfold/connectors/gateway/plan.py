@@ -1,0 +1,263 @@
+"""`Plan`: a gateway file, checked as far as that is possible without a node. Making one connects to nothing and reads no secret."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Generator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from meshfold.connectors.catalog import Kind, extra_of, find_class
+from meshfold.connectors.endpoint import Reach
+from meshfold.connectors.gateway.arguments import Arguments
+from meshfold.connectors.gateway.document import SinkEntry, SourceEntry, read_document
+from meshfold.core import Graph, Route, WriteBinding
+from meshfold.core.actors import Effects, Network
+from meshfold.core.actors.files.loader import Loader, PackSource
+from meshfold.core.actors.files.syntax import located, read_file
+from meshfold.core.actors.names import unknown
+from meshfold.core.actors.spec import ConnectionSpec, NetworkSpec, Placement
+from meshfold.core.errors import EffectDenied, MeshfoldError, WiringError
+from meshfold.core.model.route import path_parts, require_same_schema
+from meshfold.mesh.connecting.options import SinkOptions, SourceOptions, election_of
+from meshfold.mesh.connecting.side_routes import quality_route, refused_route
+from msgspec import structs
+
+__all__ = ("Plan", "Planned", "Surroundings", "digest_of")
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What the operator gives a file.
+
+    :param enforces: False only lists what the file needs, for `meshfold network check`
+    """
+
+    effects: Effects
+    actors: Mapping[str, object] = field(default_factory=dict[str, object])
+    packs: PackSource | None = None
+    enforces: bool = True
+
+
+class Planned(NamedTuple):
+    """A source or a sink, with the further arguments of `Node.source` or `Node.sink`."""
+
+    kind: Kind
+    connector: Any
+    route: Route[Any]
+    options: dict[str, Any]
+    #: equal for two versions of a file only if it may run on as it is
+    identity: object
+
+
+def digest_of(path: Path) -> bytes:
+    """Return what changes with the content of a file. It is empty for a folder, or a file that cannot be read."""
+    try:
+        return hashlib.sha256(read_file(path)).digest()
+    except WiringError:
+        return b""
+
+
+class Plan:
+    """One version of a file. It can be run only if it has no `errors`.
+
+    :raises WiringError: if the content is not that of a network file
+    """
+
+    def __init__(
+        self, file: Path, data: bytes, surroundings: Surroundings, *, with_sinks: bool = True
+    ) -> None:
+        self.file = file
+        self._surroundings = surroundings
+        document = self.document = read_document(data, file)
+        self.errors: list[MeshfoldError] = []
+        self.needs: dict[Reach, None] = {}
+        #: the file and those that its connectors have read
+        self.digests = {file: hashlib.sha256(data).digest()}
+        self.routes: dict[str, Route[Any]] = {}
+        self.connectors: dict[str, Planned] = {}
+        #: the connections from or to a route
+        self.links: list[ConnectionSpec] = []
+        self._arguments = Arguments(file.absolute().parent, surroundings.effects, self._require)
+        for name, entry in document.routes.items():
+            with self._at(f"routes.{name:.100}"):
+                self._add_route(name, entry.route())
+        if self.errors:
+            self.network = document.network
+            return
+        for kind, entries in (("source", document.sources), ("sink", document.sinks if with_sinks else {})):
+            for name, own in entries.items():
+                with self._at(f"{kind}s.{name:.100}"):
+                    self._add_connector(name, own)
+        self.network = self._without_routes(document.network)
+        with Graph() as graph:
+            self.declare(graph, None, self.errors)
+
+    @contextlib.contextmanager
+    def _at(self, where: str) -> Generator[None]:
+        try:
+            yield
+        except MeshfoldError as error:
+            self.errors.append(located(error, f"{self.file}: {where}"))
+
+    def _require(self, need: Reach) -> None:
+        self.needs[need] = None
+        if not self._surroundings.enforces:
+            return
+        try:
+            self._surroundings.effects.check(*need)
+        except EffectDenied as error:
+            fix = f"allow it with --allow-{need.effect}, or with `{need.effect}` in the table [allow] of the settings"
+            raise EffectDenied(error.what, fix=fix, **error.fields) from None
+
+    def _add_route(self, name: str, route: Route[Any]) -> None:
+        if "." in name or name in self.document.network.exposed:
+            raise WiringError("the name of a route has no '.', and is not that of an exposed port", item=name)
+        if any(known.address == route.address for known in self.routes.values()):
+            raise WiringError(f"{route.text} is declared twice", item=name)
+        self.routes[name] = route
+
+    def _route(self, name: str) -> Route[Any]:
+        if name not in self.routes:
+            raise unknown("route", name, self.routes)
+        return self.routes[name]
+
+    def _add_connector(self, name: str, entry: SourceEntry | SinkEntry) -> None:
+        if name in self.connectors:
+            raise WiringError("a source has this name", item=name)
+        kind: Kind = "source" if isinstance(entry, SourceEntry) else "sink"
+        route = self._route(entry.into if isinstance(entry, SourceEntry) else entry.of)
+        try:
+            connector = self._arguments.make(find_class(kind, entry.use), entry.config)
+        finally:
+            digests = {path: digest_of(path) for path in self._arguments.files}
+            self.digests |= digests
+        options = {
+            option: given
+            for option, given in structs.asdict(entry).items()
+            if given is not None and option not in ("use", "config", "into", "of")
+        }
+        if address := options.get("setpoints"):
+            options["setpoints"] = WriteBinding.logical(
+                *path_parts([address]), schema=route.schema, acknowledged=True
+            )
+        (SourceOptions if kind == "source" else SinkOptions).of(name, connector, route, **options)
+        self.connectors[name] = Planned(kind, connector, route, options, (entry, route, digests))
+
+    def _without_routes(self, network: NetworkSpec) -> NetworkSpec:
+        """Take the connections with routes out. Their ports get the types of the routes, and are exposed."""
+        actors = dict(network.actors)
+        exposed = dict(network.exposed)
+        inner: list[ConnectionSpec] = []
+        for place, link in enumerate(network.connections):
+            ends = [end for end in (link.source, link.sink) if end in self.routes]
+            if not ends:
+                inner.append(link)
+                continue
+            with self._at(f"connections[{place}]"):
+                if link.flow is not None or link.durable or link in self.links:
+                    raise WiringError(
+                        "a connection with a route is there once, without options", item=link.sink
+                    )
+                if link.sink in self.routes and self.routes[link.sink].placeholders:
+                    raise WiringError(
+                        f"nothing can be published on {link.sink}: it has placeholders", item=link.sink
+                    )
+                self.links.append(link)
+                port = link.sink if link.source in self.routes else link.source
+                actor, _, own = exposed.get(port, port).partition(".")
+                if actor in actors:
+                    types = {own: self.routes[ends[0]].schema.descriptor()} | actors[actor].types
+                    actors[actor] = structs.replace(actors[actor], types=types)
+                    exposed[f"{ends[0]}-{place}" if ends[0] in exposed else ends[0]] = port
+        for name in (name for name, actor in actors.items() if actor.on is not None):
+            with self._at(f"actors.{name}"):
+                raise WiringError(
+                    "a gateway runs on one node", fix="leave out `on`, and use routes", item=name
+                )
+        return structs.replace(network, actors=actors, connections=tuple(inner), exposed=exposed)
+
+    def declare(
+        self, graph: Graph, placement: Placement | None, errors: list[MeshfoldError] | None = None
+    ) -> tuple[Network, list[tuple[Route[Any], Route[Any]]]]:
+        """Return the actors, not started, and the two routes of each link.
+
+        :param errors: gets what is wrong. None: the first error is raised
+        """
+        surroundings = self._surroundings
+        effects = surroundings.effects
+        net = Network(graph, self.network.name, effects=effects, placement=placement)
+        loader = Loader(
+            lambda name: Network(Graph(), name, effects=effects),
+            surroundings.actors,
+            surroundings.packs,
+            errors,
+        )
+        before = len(errors or ())
+        loader.declare(net, self.network, f"{self.file}: ")
+        pairs: list[tuple[Route[Any], Route[Any]]] = []
+        for link in self.links if len(errors or ()) == before else ():
+            try:
+                pairs.append((self._end(net, link.source, "outputs"), self._end(net, link.sink, "inputs")))
+                require_same_schema(*pairs[-1], "give the route the type of the port")
+            except MeshfoldError as error:
+                if errors is None:
+                    raise
+                errors.append(located(error, f"{self.file}: {link.source:.100} -> {link.sink:.100}"))
+                # Others may only repeat it.
+                break
+        return net, pairs
+
+    def _end(self, net: Network, end: str, side: str) -> Route[Any]:
+        if end in self.routes:
+            return self.routes[end]
+        route = net.route(end)
+        if all(
+            route != net.route(f"{info.name}.{own}") for info in net.actors() for own in getattr(info, side)
+        ):
+            raise WiringError(f"{end} is not one of the {side}", fix="connect outputs to inputs", item=end)
+        return route
+
+    @property
+    def written(self) -> dict[str, Route[Any]]:
+        """The declared routes that this gateway publishes on, by name."""
+        names = {entry.into for entry in self.document.sources.values()} | {link.sink for link in self.links}
+        return {name: route for name, route in self.routes.items() if name in names}
+
+    def _beside_sources(self) -> list[Route[Any]]:
+        routes = [planned.route for planned in self.connectors.values() if planned.kind == "source"]
+        return [beside(route) for route in routes for beside in (quality_route, refused_route)]
+
+    @property
+    def read(self) -> list[Route[Any]]:
+        """The routes of other nodes that the actors get."""
+        own = {route.address for route in (*self.written.values(), *self._beside_sources())}
+        names = {link.source for link in self.links}
+        return [route for name, route in self.routes.items() if name in names and route.address not in own]
+
+    @property
+    def extras(self) -> list[str]:
+        """What has to be installed."""
+        entries: list[SourceEntry | SinkEntry] = [
+            *self.document.sources.values(),
+            *self.document.sinks.values(),
+        ]
+        return sorted({extra for entry in entries if (extra := extra_of(entry.use))})
+
+    @property
+    def rules(self) -> dict[str, list[str]]:
+        """What the role of the node needs, as in `rules.toml`."""
+        connectors = self.connectors
+        owned = [route.text for route in (*self.written.values(), *self._beside_sources())]
+        owned += [entry.setpoints for entry in self.document.sources.values() if entry.setpoints]
+        read = [*self.read, *(planned.route for planned in connectors.values() if planned.kind == "sink")]
+        rules = {
+            "publishes": owned,
+            "reads": [route.text for route in read],
+            "leads": [
+                election_of(name) for name, planned in connectors.items() if planned.options["failover"]
+            ],
+        }
+        return {key: sorted(set(texts)) for key, texts in rules.items() if texts}

@@ -1,0 +1,32 @@
+"""The fixtures of the connectors' tests."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+from certificates import Certificates
+from meshfold.connectors.conformance.bench import Bench
+from real_peers import Database, Mosquitto
+
+
+@pytest.fixture
+async def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bench]:
+    async with Bench.open(tmp_path, monkeypatch) as running:
+        yield running
+
+
+@pytest.fixture
+def certificates(tmp_path: Path) -> Certificates:
+    return Certificates(tmp_path)
+
+
+@pytest.fixture
+def broker() -> Iterator[Mosquitto]:
+    yield from Mosquitto.fixture()
+
+
+@pytest.fixture
+def database() -> Iterator[Database]:
+    yield from Database.fixture()

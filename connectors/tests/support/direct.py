@@ -1,0 +1,41 @@
+"""Uses a connector without a node."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Callable
+from typing import Any
+
+from meshfold.connectors import Reading, Setup, Sink, Source
+from meshfold.connectors.conformance.bench import NUMBERS, WAIT_S
+from meshfold.core import Event, Graph, Route
+
+
+@contextlib.asynccontextmanager
+async def opened(
+    connector: Source | Sink,
+    route: Route[Any] = NUMBERS,
+    position: bytes | None = None,
+    *,
+    is_probe: bool = False,
+) -> AsyncGenerator[Any]:
+    """Yield what `open` returns."""
+    try:
+        yield await connector.open(Setup("tested", "meshfold-tested", route, position, is_probe))
+    finally:
+        await connector.close()
+
+
+async def read_until(source: Source, is_enough: Callable[[list[Reading]], object]) -> list[Reading]:
+    items: list[Reading] = []
+    async with asyncio.timeout(WAIT_S):
+        while not is_enough(items):
+            items += (await source.read()).items
+            await source.ack()
+    return items
+
+
+def events_of(route: Route[Any], *values: Any, key: str | None = "a") -> list[Event[Any]]:
+    graph = Graph()
+    return [graph.publish(route, value, key=key) for value in values]

@@ -1,0 +1,251 @@
+"""Gateway files: what they may use, and changes while they run."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Sequence
+from importlib import metadata
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pytest
+from meshfold.connectors import Reading, Readings, Setup, catalog
+from meshfold.connectors.conformance.bench import Bench, until
+from meshfold.connectors.gateway.plan import Plan, Surroundings
+from meshfold.connectors.gateway.running import Gateway
+from meshfold.core import Event, route
+from meshfold.core.actors import Effects
+from meshfold.core.errors import EffectDenied, WiringError
+from meshfold.mesh import Node
+
+EXAMPLE = (Path(__file__).parent / "support/mqtt_to_postgres.toml").read_text()
+
+
+def plan_of(folder: Path, text: str, **allowed: Any) -> Plan:
+    settings: dict[str, Any] = {"connect": ["127.0.0.1:*"], "secrets": [folder / "secrets"]} | allowed
+    return Plan(folder / "line.toml", text.encode(), Surroundings(Effects(**settings)))
+
+
+def test_a_plan_says_what_its_file_needs_and_reads_no_secret(tmp_path: Path) -> None:
+    plan = plan_of(tmp_path, EXAMPLE)
+    assert plan.errors == [] and plan.extras == ["mqtt", "postgres"]
+    assert list(plan.needs) == [
+        ("connect", "127.0.0.1:1883"),
+        ("secrets", f"{tmp_path}/secrets/database"),
+        ("connect", "127.0.0.1:5432"),
+    ]
+    assert plan.rules == {
+        "publishes": [
+            f"gateway/line-7/{end}" for end in ("totals", "weights", "weights-quality", "weights-refused")
+        ],
+        "reads": ["gateway/line-7/totals"],
+    }
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        ("secrets/database", "secrets/../line.toml", "allow it with --allow-secrets"),
+        ("secrets/database", "secrets/link", "not allowed for /etc/passwd"),
+        ('"$file" = "secrets/database"', '"$env" = "HOME"', "not allowed for $HOME"),
+        ('{ "$file" = "secrets/database" }', '"sesame"', "does not belong in this file"),
+        ('table = "totals"', 'table = { "$file" = "database" }', "cannot be a secret"),
+        ('table = "totals"', 'table = "a"\nconfig.tls.ca = "/etc/shadow"', "allow it with --allow-files"),
+        (
+            "127.0.0.1:5432",
+            "db.local:5432",
+            "sinks.history: the effect connect is not allowed for db.local:5432",
+        ),
+        ('config.table = "totals"', "", "config.table is missing"),
+        ("config.topics", "config.topic", "did you mean topics"),
+        ('use = "mqtt"', 'use = "mqt"', "did you mean"),
+        ('of = "totals"', 'of = "total"', "did you mean totals"),
+        ('{ count = "int", sum = "float" }', '"float"', "has records"),
+        ('sum = "sum"', 'sum = "total"', "there is no aggregate"),
+        ('width = "1m"', 'width = "soon"', "width"),
+        ('sink = "minute.in"', 'sink = "minute.late"', "not one of the inputs"),
+    ],
+)
+def test_a_mistake_or_a_reach_too_far_is_one_error(tmp_path: Path, old: str, new: str, error: str) -> None:
+    (tmp_path / "secrets").mkdir()
+    (tmp_path / "secrets/link").symlink_to("/etc/passwd")
+    assert old in EXAMPLE
+    (only,) = plan_of(tmp_path, EXAMPLE.replace(old, new)).errors
+    assert error in str(only) and "sesame" not in str(only)
+
+
+def test_tags_are_not_read_from_the_folder_of_secrets(tmp_path: Path) -> None:
+    source = '[sources.press]\nuse = "modbus"\ninto = "weights"\nconfig = { url = "rtu:///dev/ttyS0", tags = "%s" }\n'
+    (tmp_path / "tags.csv").write_text("key,coil\na,0\n")
+    (error,) = plan_of(tmp_path, EXAMPLE + source % "secrets/database").errors
+    assert "in the folder of secrets" in str(error)
+    (error,) = plan_of(tmp_path, EXAMPLE + source % "tags.csv").errors
+    assert isinstance(error, EffectDenied)
+    assert not plan_of(tmp_path, EXAMPLE + source % "tags.csv", devices=["/dev/ttyS0"]).errors
+
+
+class Counter:
+    """A source of another package. It counts without a pause; each number is a second of event time."""
+
+    replays = True
+    reaches = ()
+    opened: ClassVar[list[int]] = []
+
+    def __init__(self) -> None:
+        self._last = 0
+
+    async def open(self, setup: Setup) -> None:
+        self._last = int(setup.position or 0)
+        self.opened.append(self._last)
+
+    async def read(self) -> Readings:
+        self._last += 1
+        return Readings([Reading(float(self._last), "a", self._last * 10**9)], b"%d" % self._last)
+
+    async def ack(self) -> None:
+        pass
+
+    async def close(self) -> None:
+        pass
+
+
+class Memory:
+    """A sink of another package."""
+
+    reaches = ()
+    lists: ClassVar[dict[str, dict[str, Any]]] = {}
+
+    def __init__(self, name: str) -> None:
+        self._values = self.lists.setdefault(name, {})
+
+    async def open(self, setup: Setup) -> None:
+        pass
+
+    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+        self._values |= {event.id: event.value for event in events}
+
+    async def close(self) -> None:
+        pass
+
+
+COUNTING = """format = "meshfold-network/1"
+name = "line"
+connections = [{ source = "numbers", sink = "five.in" }, { source = "five.out", sink = "sums" }]
+routes.numbers = { address = "gateway/line/numbers", schema = "float" }
+routes.sums = { address = "gateway/line/sums", schema = "float" }
+sources.counter = { use = "counter", into = "numbers", linger = "40ms" }
+actors.five = { use = "window", config = { width = "5s", aggregate = "sum" } }
+sinks.memory = { use = "memory", of = "sums", config.name = "first" }
+"""
+
+
+@pytest.fixture
+def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A file whose connectors come from entry points."""
+    points = {
+        "meshfold.sources": metadata.EntryPoint("counter", f"{__name__}:Counter", ""),
+        "meshfold.sinks": metadata.EntryPoint("memory", f"{__name__}:Memory", ""),
+    }
+    monkeypatch.setattr(metadata, "entry_points", lambda group: metadata.EntryPoints([points[group]]))
+    assert catalog.find_class("source", "counter") is Counter
+    monkeypatch.setattr("meshfold.connectors.gateway.running.LOOK_S", 0.05)
+    monkeypatch.setattr(Counter, "opened", [])
+    monkeypatch.setattr(Memory, "lists", {"first": {}, "second": {}})
+    (tmp_path / "line.toml").write_text(COUNTING)
+    return tmp_path / "line.toml"
+
+
+@contextlib.asynccontextmanager
+async def running(bench: Bench, file: Path) -> AsyncGenerator[tuple[Gateway, list[Node]]]:
+    gateway = Gateway(file, Surroundings(Effects()))
+    nodes: list[Node] = []
+    stops: list[asyncio.Event] = []
+
+    async def run() -> None:
+        while not nodes or gateway.take_wish_for_new_node():
+            stops.append(asyncio.Event())
+            nodes.append(bench.mesh.node("gateway"))
+            async with nodes[-1] as node:
+                await gateway.run(node, stops[-1])
+
+    task = asyncio.ensure_future(run())
+    try:
+        await until(lambda: nodes)
+        yield gateway, nodes
+    finally:
+        stops[-1].set()
+        await task
+
+
+async def more_sums(name: str) -> list[float]:
+    values = Memory.lists[name]
+    before = len(values)
+    await until(lambda: len(values) > before + 1)
+    return list(values.values())
+
+
+@pytest.mark.slow
+async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_not(
+    bench: Bench, file: Path
+) -> None:
+    def change(old: str, new: str) -> None:
+        assert old in file.read_text()
+        file.write_text(file.read_text().replace(old, new))
+
+    async def refuse(old: str, new: str, problem: str) -> None:
+        good = file.read_text()
+        change(old, new)
+        await until(lambda: problem in "".join(nodes[-1].graph.problems.lines()))
+        await more_sums("second")
+        file.write_text(good)
+        await until(lambda: not nodes[-1].graph.problems.open())
+
+    async with running(bench, file) as (gateway, nodes):
+        await more_sums("first")
+        change("sinks.memory", "sinks.other")
+        change('"first"', '"second"')
+        await more_sums("second")
+        change('sink = "five.in" }', 'sink = "once.in" }, { source = "once.out", sink = "five.in" }')
+        change("actors.five", 'actors.once = { use = "deadband", config.by = 0.5 }\nactors.five')
+        await until(lambda: "once" in gateway.plan.network.actors)
+        await refuse("width", "with", "did you mean")
+        await refuse('"5s"', '"7s"', 'the saved state of the operator "line/five" is that of other stages')
+        assert (len(nodes), Counter.opened) == (1, [0])
+
+        await refuse('sums", schema = "float"', 'sums", schema = "str"', "is not applied")
+        change('sums", schema = "float"', 'sums", schema = "float", keep = "30d"')
+        await until(lambda: gateway.plan.routes["sums"].keep == "30d")
+        await more_sums("second")
+        sums = await more_sums("second")
+    assert sums == [sum(range(5 * place + 1, 5 * place + 6)) for place in range(len(sums))]
+
+    change('"5s"', '"7s"')
+    with pytest.raises(WiringError, match="under a new name"):
+        async with running(bench, file):
+            pass
+
+
+@pytest.mark.slow
+async def test_a_join_of_routes_of_another_node_continues_after_a_restart(bench: Bench, file: Path) -> None:
+    file.write_text("""format = "meshfold-network/1"
+    name = "line"
+    connections = [
+      { source = "a", sink = "both.left" }, { source = "b", sink = "both.right" }, { source = "both.out", sink = "pairs" }
+    ]
+    routes.a = { address = "hub/line/a", schema = "float" }
+    routes.b = { address = "hub/line/b", schema = "int" }
+    routes.pairs = { address = "gateway/line/pairs", schema = { left = "float", right = "int", note = "str?" } }
+    actors.both = { use = "join", config.within = "1h" }
+    sinks.memory = { use = "memory", of = "pairs", config.name = "first" }
+    """)
+    await bench.hub.publish(route("hub/line/a", float, keep="7d"), 1.5, key="k")
+    for number in (1, 2):
+        async with running(bench, file):
+            await bench.hub.publish(route("hub/line/b", int, keep="7d"), number, key="k")
+            await until(lambda number=number: len(Memory.lists["first"]) >= number)  # type: ignore[misc] # a default
+    assert list(Memory.lists["first"].values()) == [{"left": 1.5, "right": 1}, {"left": 1.5, "right": 2}]
+    file.write_text(file.read_text().replace('"1h"', '"2h"'))
+    with pytest.raises(WiringError, match="line/both"):
+        async with running(bench, file):
+            pass

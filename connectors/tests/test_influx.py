@@ -1,0 +1,111 @@
+"""The line protocol against InfluxDB."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from certificates import Certificates
+from direct import events_of, opened
+from meshfold.connectors import Influx, Sink
+from meshfold.connectors.conformance import SinkConformance
+from meshfold.core import route
+from meshfold.core.errors import Rejected
+from real_peers import Server, program
+
+pytestmark = pytest.mark.peers
+
+
+class InfluxDb(Server):
+    is_exactly_once = True
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        self.command = [program("influxd"), "-config", os.devnull]
+        self.url = f"http://127.0.0.1:{self.port}"
+        self.client: dict[str, Any] = {"trust_env": False, "verify": False}
+        self.options["env"] = {
+            "INFLUXDB_REPORTING_DISABLED": "true",
+            "INFLUXDB_MONITOR_STORE_ENABLED": "false",
+            "INFLUXDB_HTTP_BIND_ADDRESS": f"127.0.0.1:{self.port}",
+            "INFLUXDB_BIND_ADDRESS": f"127.0.0.1:{self.free_port()}",
+            "INFLUXDB_META_DIR": "meta",
+            "INFLUXDB_DATA_DIR": "data",
+            "INFLUXDB_DATA_WAL_DIR": "wal",
+        }
+
+    async def query(self, text: str) -> list[list[Any]]:
+        async with httpx.AsyncClient(**self.client) as client:
+            answer = await client.post(f"{self.url}/query", params={"q": text, "db": "plant", "epoch": "ns"})
+        return [row for series in answer.json()["results"][0].get("series", ()) for row in series["values"]]
+
+    async def answers(self) -> bool:
+        with contextlib.suppress(httpx.TransportError):
+            await self.query("CREATE USER gateway WITH PASSWORD 'sesame' WITH ALL PRIVILEGES")
+            await self.query("CREATE DATABASE plant")
+            return True
+        return False
+
+    def connector(self) -> Callable[[], Sink]:
+        return partial(Influx, f"{self.url}/write?db=plant", measurement="numbers")
+
+    async def received(self) -> list[float]:
+        return [value for _, value in await self.query("SELECT value FROM numbers")]
+
+    async def unfit_event(self) -> tuple[float, str]:
+        return math.nan, "a"
+
+
+@pytest.fixture
+def peer() -> Iterator[InfluxDb]:
+    yield from InfluxDb.fixture()
+
+
+class TestSink(SinkConformance):
+    pass
+
+
+@dataclass
+class Record:
+    count: int
+    mean: float
+    note: str
+    is_on: bool
+
+
+async def test_fields_escapes_a_conflict_of_types_tls_and_a_login(
+    peer: InfluxDb, certificates: Certificates
+) -> None:
+    peer.options["env"] |= {
+        "INFLUXDB_HTTP_AUTH_ENABLED": "true",
+        "INFLUXDB_HTTP_HTTPS_ENABLED": "true",
+        "INFLUXDB_HTTP_HTTPS_CERTIFICATE": str(certificates.server.cert),
+        "INFLUXDB_HTTP_HTTPS_PRIVATE_KEY": str(certificates.server.key),
+    }
+    peer.url = peer.url.replace("http", "https")
+    peer.client["auth"] = ("gateway", "sesame")
+    await peer.start()
+    url = peer.url.replace("//", "//gateway@") + "/write?db=plant"
+    make = partial(Influx, url, measurement="a b", tags={"site": "x,y"}, tls=certificates.client)
+    records = route("hub/line/records", Record)
+    (event,) = events_of(records, Record(1, 2, 'a "b"\n\\', True), key="k =,")
+    async with opened(sink := make(password="sesame"), records):
+        await sink.write([event], b"")
+    rows = await peer.query('SELECT count, mean, note, is_on, "key", site FROM "a b"')
+    assert rows == [[event.time, 1, 2, 'a "b"\n\\', True, "k =,", "x,y"]]
+    for kind, value in ((float, 1.0), (str, "one")):
+        values = route("hub/line/values", kind)
+        async with opened(sink, values):
+            with pytest.raises(Rejected, match="conflict") if kind is str else contextlib.nullcontext():
+                await sink.write(events_of(values, value), b"")
+    with pytest.raises(ConnectionError, match="401"):
+        async with opened(make(password="wrong")):
+            pass

@@ -1,0 +1,140 @@
+"""MQTT to a window to PostgreSQL, from a file, while gateway, NATS server and database are killed."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+import sys
+from collections import Counter
+from pathlib import Path
+
+import psutil
+import pytest
+from meshfold.connectors.conformance.bench import Bench, until
+from real_peers import Database, Mosquitto
+
+FILE = Path(__file__).parent / "support/mqtt_to_postgres.toml"
+START_MS = 1_600_000_020_000
+#: Event time between two messages. A window has 600 of them, of 5 scales.
+STEP_MS = 100
+
+
+class Gateway:
+    def __init__(self, bench: Bench, folder: Path, broker: Mosquitto, database: Database) -> None:
+        text = FILE.read_text()
+        assert len(text.splitlines()) <= 30
+        (folder / "line.toml").write_text(
+            text.replace("1883", str(broker.port)).replace("5432", str(database.port))
+        )
+        (folder / "secrets").mkdir()
+        (folder / "secrets/database").write_text("sesame\n")
+        assert bench.mesh.context is not None
+        self._log = folder / "gateway.log"
+        self._command = [
+            "network",
+            "run",
+            str(folder / "line.toml"),
+            "--node=gateway",
+            f"--allow-secrets={folder}/secrets",
+        ]
+        self._command += ["--allow-connect=127.0.0.1:*", f"--context={bench.mesh.context.path}"]
+
+    async def start(self) -> None:
+        with self._log.open("ab") as log:
+            self.process = await asyncio.create_subprocess_exec(
+                sys.executable, "-m", "meshfold", *self._command, stderr=log
+            )
+
+    async def kill(self) -> None:
+        assert self.process.returncode is None, self._log.read_text()
+        self.process.kill()
+        await self.process.wait()
+
+
+class Scales:
+    """Sends messages, each tenth of them twice, and sums them up for each window and scale."""
+
+    def __init__(self, broker: Mosquitto) -> None:
+        self._broker = broker
+        self.sent = 0
+        self.counts: Counter[tuple[int, str]] = Counter()
+        self.sums: Counter[tuple[int, str]] = Counter()
+
+    async def send(self, count: int) -> None:
+        messages: list[tuple[str, bytes]] = []
+        for number in range(self.sent + 1, self.sent + count + 1):
+            topic = f"line-7/{number % 5}/weight"
+            at_ms = START_MS + number * STEP_MS
+            grams = number * 7919 % 1000
+            messages += [(topic, json.dumps({"id": number, "at": at_ms, "grams": grams}).encode())] * (
+                1 + (number % 10 == 0)
+            )
+            window = -(-at_ms // 60_000) * 60, topic
+            self.counts[window] += 1
+            self.sums[window] += grams
+        self.sent += count
+        await self._broker.publish_each(messages)
+
+    async def close_windows(self) -> None:
+        at_ms = START_MS + self.sent * STEP_MS + 120_000
+        await self._broker.publish("line-7/end/weight", [{"id": 0, "at": at_ms, "grams": 0}])
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize(
+    ("kills", "messages"),
+    [pytest.param(3, 3000, marks=pytest.mark.slow), pytest.param(50, 100_000, marks=pytest.mark.peers)],
+)
+async def test_the_stored_counts_and_sums_are_those_that_were_sent(
+    bench: Bench, broker: Mosquitto, database: Database, tmp_path: Path, kills: int, messages: int
+) -> None:
+    seed = int(os.environ.get("MESHFOLD_TEST_SEED") or random.randrange(10**6))
+    chance = random.Random(seed)
+    victims = (["gateway", "server", "database"] * kills)[:kills]
+    chance.shuffle(victims)
+    scales = Scales(broker)
+    gateway = Gateway(bench, tmp_path, broker, database)
+
+    async def stored() -> int:
+        return sum(count for (count,) in await database.query("SELECT count FROM totals"))
+
+    async def kill(victim: str, before: int) -> None:
+        """Strike while events flow: soon after the next rows have arrived."""
+
+        async def has_moved() -> bool:
+            return await stored() > before
+
+        await until(has_moved)
+        sending = asyncio.ensure_future(scales.send(messages // kills // 4))
+        await asyncio.sleep(chance.uniform(0, 0.3))
+        if victim == "gateway":
+            await gateway.kill()
+            await gateway.start()
+        elif victim == "database":
+            database.kill()
+            await database.start()
+        else:
+            assert bench.mesh.server is not None
+            psutil.Process(bench.mesh.server.pid).kill()
+            await asyncio.to_thread(bench.mesh.restart_server)
+        await sending
+
+    async def is_complete() -> bool:
+        return await stored() >= messages
+
+    await asyncio.gather(broker.start(), database.start(), gateway.start())
+    try:
+        await until(lambda: "meshfold-gateway-scales 1 line-7" in (broker.folder / "log").read_text())
+        for victim in victims:
+            before = await stored()
+            await scales.send(messages // kills * 3 // 4)
+            await kill(victim, before)
+        await scales.close_windows()
+        await until(is_complete)
+    finally:
+        await gateway.kill()
+    rows = await database.query("SELECT extract(epoch FROM time)::bigint, key, count, sum FROM totals")
+    expected = [(*window, count, scales.sums[window]) for window, count in scales.counts.items()]
+    assert scales.sent == messages and sorted(rows) == sorted(expected), f"MESHFOLD_TEST_SEED={seed}"

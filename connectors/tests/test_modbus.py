@@ -1,0 +1,157 @@
+"""Modbus against a device on libmodbus."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import pty
+import ssl
+import tty
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from certificates import Certificates
+from direct import opened
+from meshfold.connectors import Modbus, Source, Tls
+from meshfold.connectors.conformance import SourceConformance
+from meshfold.connectors.conformance.bench import NUMBERS, WAIT_S, Bench, until
+from meshfold.core import Schema, WriteBinding
+from meshfold.core.errors import Rejected
+from real_peers import ModbusDevice, modbus_program
+
+pytestmark = pytest.mark.slow
+
+LOAD = {"key": "load", "holding": 0, "type": "float32", "order": "ABCD"}
+LIMIT = {"key": "limit", "holding": 10, "type": "int16", "scale": 0.5, "writable": True}
+
+
+class Press(ModbusDevice):
+    def connector(self) -> Callable[[], Source]:
+        other = LOAD | {"key": "other", "holding": 2}
+        return partial(Modbus, self.url, tags=[other, LOAD | {"holding": 4}], every="50ms", timeout="2s")
+
+    async def send(self, numbers: Sequence[int]) -> None:
+        self.set_float(4, numbers[-1])
+
+    async def send_bad(self) -> None:
+        self.set_float(2, math.nan)
+
+
+@pytest.fixture
+def peer() -> Iterator[Press]:
+    yield from Press.fixture()
+
+
+class TestSource(SourceConformance):
+    pass
+
+
+async def polled(source: Modbus) -> dict[str | None, Any]:
+    items = (await source.read()).items
+    return {item.key: item.value if item.quality == "good" else item.reason for item in items}
+
+
+async def test_each_order_of_bytes_gives_the_same_float(peer: Press, tmp_path: Path) -> None:
+    await peer.start()
+    rows = [
+        f"{order},{2 * place},,float32,{order}"
+        for place, order in enumerate(("ABCD", "CDAB", "BADC", "DCBA"))
+    ]
+    (tmp_path / "tags.csv").write_text("\n".join(["key,input,discrete,type,order", *rows, "door,,3,,"]))
+    source = Modbus(peer.url, tags=tmp_path / "tags.csv")
+    async with opened(source):
+        assert await polled(source) == {"ABCD": 871.5, "CDAB": 871.5, "BADC": 871.5, "DCBA": 871.5, "door": 1}
+
+
+async def test_a_dead_unit_and_a_wrong_address_spoil_only_their_own_tags(peer: Press) -> None:
+    await peer.start()
+    tags = [LOAD, LOAD | {"key": "dead", "unit": 9}, LOAD | {"key": "far", "unit": 10}]
+    tags += [{"key": f"r{address}", "holding": address, "type": "uint16"} for address in (31, 32)]
+    source = Modbus(peer.url, tags=tags, every="10ms")
+    async with opened(source):
+        for _ in range(2):
+            assert await polled(source) == {
+                "load": 0.0,
+                "far": 0.0,
+                "r31": 0,
+                "r32": "unit 1 answers with exception 2: it does not have this address",
+                "dead": "unit 9 does not answer",
+            }
+
+
+async def test_a_setpoint_is_written_once_and_never_late(peer: Press, bench: Bench) -> None:
+    setpoint = WriteBinding.logical("gateway", "line", "setpoint", schema=Schema.float(), acknowledged=True)
+    await peer.start()
+    async with bench.mesh.node("gateway") as node:
+        run = node.source("press", Modbus(peer.url, tags=[LOAD, LIMIT]), into=NUMBERS, setpoints=setpoint)
+        await run.ready(WAIT_S)
+        request = partial(node.request, setpoint.request, timeout=WAIT_S)
+        answer = await request(21.3, key="limit")
+        assert (answer.state, answer.value, peer.register(10)) == ("acknowledged", 21.5, 43)
+        for value, key in ((1.0, "load"), (1e9, "limit"), (math.nan, "limit"), (1.0, None)):
+            assert (await request(value, key=key)).state == "refused"
+        peer.kill()
+        await until(lambda: run.counters["failures"])
+        assert (await request(50.0, key="limit")).state == "refused"
+        await peer.start()
+        published = run.counters["published"]
+        await until(lambda: run.counters["published"] > published + 2)
+        assert peer.register(10) == 0
+
+
+async def test_rtu_on_a_serial_line() -> None:
+    loop = asyncio.get_running_loop()
+    (near, ours), (far, theirs) = pty.openpty(), pty.openpty()
+    for end, other in ((near, far), (far, near)):
+        tty.setraw(end)
+        loop.add_reader(end, partial(lambda end, other: os.write(other, os.read(end, 256)), end, other))
+    device = await asyncio.create_subprocess_exec(
+        modbus_program(), os.ttyname(theirs), stdout=asyncio.subprocess.PIPE
+    )
+    try:
+        assert device.stdout is not None and await device.stdout.readline()
+        pump = {"key": "pump", "coil": 1, "writable": True}
+        wide = {"key": "wide", "holding": 4, "type": "float64", "order": "CDAB", "writable": True}
+        tags = [{"key": "load", "input": 2, "type": "float32", "order": "CDAB"}, pump, wide]
+        source = Modbus(f"rtu://{os.ttyname(ours)}", tags=tags, parity="N", timeout="30s")
+        async with opened(source):
+            assert (await source.write("pump", 1.0), await source.write("wide", 0.1)) == (1, 0.1)
+            with pytest.raises(Rejected):
+                await source.write("pump", 2.0)
+            assert await polled(source) == {"load": 871.5, "pump": 1, "wide": 0.1}
+    finally:
+        device.kill()
+        await device.communicate()
+        for descriptor in (near, far, ours, theirs):
+            loop.remove_reader(descriptor)
+            os.close(descriptor)
+
+
+async def test_tls_through_a_proxy_that_wants_a_certificate(peer: Press, certificates: Certificates) -> None:
+    """libmodbus has no TLS. Modbus over TLS has the same frames as over TCP."""
+
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        answers, requests = await asyncio.open_connection("127.0.0.1", peer.port)
+        requests.write(await reader.read(256))
+        writer.write(await answers.read(256))
+        requests.close()
+        await asyncio.gather(reader.read(), return_exceptions=True)
+        writer.close()
+
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=certificates.ca)
+    context.load_cert_chain(str(certificates.server.cert), certificates.server.key)
+    context.verify_mode = ssl.CERT_REQUIRED
+    await peer.start()
+    peer.set_float(0, 2.5)
+    async with await asyncio.start_server(forward, "127.0.0.1", 0, ssl=context) as proxy:
+        url = f"tls://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        source = Modbus(url, tags=[LOAD], tls=certificates.client, timeout="10s")
+        async with opened(source):
+            assert await polled(source) == {"load": 2.5}
+        with pytest.raises(ConnectionError):
+            async with opened(Modbus(url, tags=[LOAD], tls=Tls())):
+                pass

@@ -1,0 +1,182 @@
+"""MQTT against mosquitto."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import pytest
+from certificates import Certificates
+from direct import events_of, opened, read_until
+from meshfold.connectors import MqttSink, MqttSource, Readings, Sink, Source, Tls
+from meshfold.connectors.conformance import SinkConformance, SourceConformance
+from meshfold.connectors.conformance.bench import NUMBERS
+from meshfold.core.errors import Rejected
+from real_peers import Mosquitto, program
+
+pytestmark = pytest.mark.slow
+
+
+class Publishing(Mosquitto):
+    def connector(self) -> Callable[[], Source]:
+        self.keep_through_kills()
+        return partial(MqttSource, self.url, topics=["line/#"], fields={"value": "v", "id": "n"})
+
+    async def send(self, numbers: Sequence[int]) -> None:
+        await self.publish("line/a", [{"v": number, "n": number} for number in numbers])
+        # Mosquitto acknowledges before it saves. It has saved when it answers the next client.
+        await self.publish("other", [0])
+
+    async def send_bad(self) -> None:
+        await self.publish("line/a", [b"\xff{"])
+
+
+class Retaining(Mosquitto):
+    """Each event has a topic of its own, so the retained messages are all that has arrived."""
+
+    is_exactly_once = False
+
+    def connector(self) -> Callable[[], Sink]:
+        self.keep_through_kills()
+        return partial(MqttSink, self.url, topic="out/{key}", retain=True)
+
+    def kill(self) -> None:
+        """Mosquitto acknowledges before it saves, so SIGKILL would lose messages that no sink can know of."""
+        self.terminate()
+
+    async def received(self) -> list[float]:
+        source = MqttSource(self.url, topics=["out/#", "end"], retained=True)
+        await self.publish("end", [0], retain=True)
+        async with opened(source, is_probe=True):
+            items = await read_until(source, lambda items: any(item.key == "end" for item in items))
+        return [item.value for item in items if item.key != "end"]
+
+    async def unfit_event(self) -> tuple[float, str]:
+        return -1.0, "a/#"
+
+
+class TestSource(SourceConformance):
+    @pytest.fixture
+    def peer(self) -> Iterator[Publishing]:
+        yield from Publishing.fixture()
+
+
+@pytest.mark.peers
+class TestSink(SinkConformance):
+    @pytest.fixture
+    def peer(self) -> Iterator[Retaining]:
+        yield from Retaining.fixture()
+
+
+def values(items: Sequence[Any]) -> list[Any]:
+    return [item.value for item in items]
+
+
+@pytest.mark.parametrize("version", ["5", "3.1.1"])
+async def test_a_message_comes_again_until_it_is_acknowledged(broker: Mosquitto, version: Any) -> None:
+    await broker.start()
+    source = MqttSource(broker.url, topics=["a"], version=version)
+    async with opened(source):
+        position = (await source.read()).position
+        await broker.publish("a", [1])
+        assert values((await source.read()).items) == [1]
+    async with opened(source, position=position):
+        assert values(await read_until(source, len)) == [1]
+        await broker.publish("a", [2])
+        assert values((await source.read()).items) == [2]
+    async with opened(source, position=position):
+        assert values(await read_until(source, len)) == [2]
+
+
+async def test_messages_without_a_result_are_acknowledged_and_stall_nothing(broker: Mosquitto) -> None:
+    await broker.start()
+    source = MqttSource(broker.url, topics=["a"], version="3.1.1")  # The broker sends 20 at a time.
+    async with opened(source):
+        await broker.publish("a", [b"no number"] * 50 + [7])
+        items = await read_until(source, lambda items: len(items) == 51)
+    assert [item.quality for item in items] == ["refused"] * 50 + ["good"]
+
+
+@pytest.mark.parametrize("version", ["5", "3.1.1"])
+@pytest.mark.parametrize("retained", [True, False])
+async def test_a_retained_message_comes_at_most_once(broker: Mosquitto, version: Any, retained: bool) -> None:
+    await broker.start()
+    await broker.publish("a", [1], retain=True)
+    source = MqttSource(broker.url, topics=["a"], retained=retained, version=version)
+    seen: list[Any] = []
+    position = None
+    for marker in (2, 3):
+        async with opened(source, position=position):
+            await broker.publish("a", [marker])
+            while marker not in seen:
+                readings = await source.read()
+                await source.ack()
+                position = readings.position
+                seen += values(readings.items)
+            # The answer to this shows that the broker has the acknowledgements.
+            await broker.publish("b", [0])
+    assert seen == ([1, 2, 3] if retained else [2, 3])
+
+
+async def test_a_filter_that_was_removed_is_unsubscribed(broker: Mosquitto) -> None:
+    await broker.start()
+    before = MqttSource(broker.url, topics=["old", "kept"])
+    async with opened(before):
+        position = (await before.read()).position
+    after = MqttSource(broker.url, topics=["kept"])
+    async with opened(after, position=position):
+        await broker.publish("old", [1])
+        await broker.publish("kept", [2])
+        assert [item.key for item in await read_until(after, len)] == ["kept"]
+
+
+async def next_gap(source: Source) -> Readings:
+    async with asyncio.timeout(60):
+        while not (readings := await source.read()).missing:
+            await source.ack()
+    return readings
+
+
+async def test_a_lost_session_and_a_full_queue_of_the_broker_are_gaps(broker: Mosquitto) -> None:
+    broker.configure("allow_anonymous true", "max_queued_messages 5", "sys_interval 1")
+    await broker.start()
+    source = MqttSource(broker.url, topics=["a"], dropped_topic="$SYS/broker/publish/messages/dropped")
+    async with opened(source):
+        while b'"dropped":0' not in (position := (await source.read()).position or b""):
+            pass
+    await broker.publish("a", range(8))
+    async with opened(source, position=position):
+        assert "has dropped 3 messages" in (await next_gap(source)).missing
+    broker.kill()
+    await broker.start()
+    async with opened(source, position=position):
+        assert "lost the session" in (await next_gap(source)).missing
+
+
+async def test_tls_with_a_client_certificate_and_a_password(
+    broker: Mosquitto, certificates: Certificates
+) -> None:
+    create = [program("mosquitto_passwd"), "-c", "-b", broker.folder / "users", "gateway", "sesame"]
+    await asyncio.to_thread(subprocess.run, create, check=True)
+    server = certificates.server
+    files = (f"cafile {server.ca}", f"certfile {server.cert}", f"keyfile {server.key}")
+    broker.configure(*files, "require_certificate true", "password_file users", "max_packet_size 1000")
+    await broker.start()
+    url = f"mqtts://gateway@127.0.0.1:{broker.port}"
+    source = MqttSource(url, topics=["out/#"], password="sesame", tls=certificates.client)
+    sink = MqttSink(url, topic="out/{key}", password="sesame", tls=certificates.client, client_id="other")
+    async with opened(source), opened(sink):
+        await sink.write(events_of(NUMBERS, *map(float, range(100))), b"")
+        assert values(await read_until(source, lambda items: len(items) == 100)) == list(range(100))
+        with pytest.raises(Rejected, match="at most 1000 bytes"):
+            await sink.write(events_of(NUMBERS, 1.0, key="k" * 1000), b"")
+    for password, tls, error in (
+        ("wrong", certificates.client, "Not authorized"),
+        ("sesame", Tls(), "verify"),
+    ):
+        with pytest.raises(OSError, match=error):
+            async with opened(MqttSource(url, topics=["a"], password=password, tls=tls)):
+                pass

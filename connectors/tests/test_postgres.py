@@ -1,0 +1,147 @@
+"""The sink for PostgreSQL against a real server."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+
+import asyncpg
+import pytest
+from certificates import Certificates
+from direct import events_of, opened
+from meshfold.connectors import Postgres, Sink, Tls
+from meshfold.connectors.conformance import SinkConformance
+from meshfold.connectors.conformance.bench import RESULTS, Bench, until
+from meshfold.core import route
+from meshfold.core.errors import ConfigError, Rejected
+from real_peers import Database
+
+pytestmark = pytest.mark.slow
+
+OWN_TABLE = "CREATE TABLE numbers (time timestamptz, key text, event_id text, value float8 {})"
+
+
+class Table(Database):
+    is_exactly_once = True
+
+    def connector(self) -> Callable[[], Sink]:
+        return partial(Postgres, self.url, table="numbers")
+
+    async def received(self) -> list[float]:
+        return [value for (value,) in await self.query("SELECT value FROM numbers ORDER BY value")]
+
+    async def unfit_event(self) -> tuple[float, str]:
+        """A unique key of the table's owner refuses it."""
+        await self.query(OWN_TABLE.format("UNIQUE, UNIQUE (time, event_id)"))
+        return 1.0, "again"
+
+
+@pytest.fixture
+def peer() -> Iterator[Table]:
+    yield from Table.fixture()
+
+
+class TestSink(SinkConformance):
+    pass
+
+
+async def test_what_a_restored_backup_or_table_lacks_is_written_again(peer: Table, bench: Bench) -> None:
+    async def write_up_to(last: int) -> None:
+        async def is_complete() -> bool:
+            return await peer.received() == list(range(last + 1))
+
+        await bench.hub.publish(RESULTS, float(last))
+        await until(is_complete)
+
+    await peer.start()
+    async with bench.gateway(peer.connector()()):
+        await write_up_to(0)
+        peer.kill()
+        peer.copy(peer.data, peer.folder / "backup")
+        await peer.start()
+        await write_up_to(1)
+        await write_up_to(2)
+        peer.kill()
+        peer.copy(peer.folder / "backup", peer.data)
+        await peer.start()
+        await write_up_to(3)
+        # Only the table, and while the connection stays open.
+        await peer.query("DELETE FROM numbers WHERE value > 1")
+        await write_up_to(4)
+
+
+@dataclass
+class Before:
+    count: int
+    at: datetime
+    note: str | None
+
+
+@dataclass
+class After(Before):
+    parts: list[int]
+
+
+async def test_fields_become_columns_also_in_the_next_version(peer: Table) -> None:
+    await peer.start()
+    at = datetime(2030, 1, 31, tzinfo=UTC)
+    for value in (Before(1, at, None), After(2, at, 'a "b"', [3])):
+        records = route("hub/line/records", type(value))
+        sink = Postgres(peer.url, table='public.Odd "name"')
+        async with opened(sink, records):
+            await sink.write(events_of(records, value), b"1")
+            with pytest.raises(Rejected):
+                await sink.write(events_of(records, After(3, at, "\0", [])), b"2")
+    rows = await peer.query('SELECT count, at, note, parts FROM "Odd ""name""" ORDER BY 1')
+    assert rows == [(1, at, None, None), (2, at, 'a "b"', "[3]")]
+
+    sink = Postgres(peer.url, table="numbers", refill=False)
+    await peer.query(OWN_TABLE.format(""))
+    with pytest.raises(ConfigError, match="CREATE UNIQUE INDEX"):
+        async with opened(sink, RESULTS):
+            await sink.write(events_of(RESULTS, 1.0), b"1")
+    await peer.query("CREATE UNIQUE INDEX ON numbers (time, event_id)")
+    async with opened(sink, RESULTS) as position:
+        assert position == b""
+        await sink.write(events_of(RESULTS, math.inf), b"7")
+        assert await peer.query("DELETE FROM numbers RETURNING value") == [(math.inf,)]
+    async with opened(sink, RESULTS) as position:
+        assert position == b"7"
+
+
+async def test_it_logs_in_only_with_what_it_was_given(
+    peer: Table, certificates: Certificates, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rule = "hostssl all gateway 127.0.0.1/32 scram-sha-256 clientcert=verify-ca"
+    peer.secure(certificates.server, rule)
+    await peer.start()
+    await peer.query("CREATE USER gateway SUPERUSER PASSWORD 'sesame'")
+    (tmp_path / ".postgresql").mkdir()
+    client = certificates.client
+    for source, name in (
+        (client.ca, "root.crt"),
+        (client.cert, "postgresql.crt"),
+        (client.key, "postgresql.key"),
+    ):
+        shutil.copy(str(source), tmp_path / ".postgresql" / name)
+    (tmp_path / ".pgpass").write_text("*:*:*:*:sesame\n")
+    (tmp_path / ".pgpass").chmod(0o600)
+    for name, text in {"HOME": str(tmp_path), "PGPASSWORD": "sesame", "PGSSLMODE": "require"}.items():
+        monkeypatch.setenv(name, text)
+    make = partial(Postgres, peer.url.replace("plant@", "gateway@"), table="numbers")
+    for sink in (
+        make(password="sesame"),
+        make(tls=client),
+        make(password="sesame", tls=Tls(client.ca)),
+        make(password="sesame", tls=Tls(None, client.cert, client.key)),
+    ):
+        with pytest.raises((asyncpg.InvalidAuthorizationSpecificationError, OSError)):
+            async with opened(sink):
+                pass
+    async with opened(make(password=lambda: "sesame", tls=client)):
+        pass

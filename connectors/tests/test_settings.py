@@ -1,0 +1,87 @@
+"""What connectors refuse before they connect, and how they read messages."""
+
+from __future__ import annotations
+
+import sys
+from datetime import UTC, datetime
+from typing import Any
+
+import meshfold.connectors
+import pytest
+from meshfold.connectors import Influx, Modbus, MqttSource, Postgres, Tls, WebFeed
+from meshfold.connectors.messages import MessageDecoder
+from meshfold.connectors.modbus_tags import blocks_of, read_tags
+from meshfold.core import Schema
+from meshfold.core.errors import ConfigError
+
+
+@pytest.mark.parametrize(
+    ("kind", "url", "options", "error"),
+    [
+        (Postgres, "postgresql://plant:sesame@db/plant", {"table": "a"}, "has a password"),
+        (Postgres, "postgresql://plant:1/sesame@db/plant", {"table": "a"}, "has a password"),
+        (Postgres, "postgresql://plant@db/plant?password=sesame", {"table": "a"}, "has options"),
+        (Postgres, "postgresql://plant@db,sesame/plant", {"table": "a"}, "not valid"),
+        (Postgres, "postgresql://db", {"table": "a"}, "lacks the user"),
+        (Influx, "http://db/write?db=a&p=sesame", {"measurement": "a"}, "options of the URL"),
+        (MqttSource, "mqtt://plant:sesame/", {"topics": ["a"]}, "not valid"),
+        (MqttSource, "mqtt://broker", {"topics": ["a"], "tls": Tls()}, "write mqtts://"),
+        (MqttSource, "mqtt://broker", {"topics": ["a/#", "+/b"]}, "overlap"),
+        (MqttSource, "mqtt://broker", {"topics": ["a", "a/#"]}, "overlap"),
+        (MqttSource, "mqtt://broker", {"topics": ["a/#/b"]}, "not a topic filter"),
+        (
+            Modbus,
+            "tcp://press",
+            {"tags": [{"key": "a", "holding": 0, "type": "float32"}]},
+            "order of its bytes",
+        ),
+        (Modbus, "tcp://press", {"tags": [{"key": "a", "holding": 0}]}, "needs a type"),
+        (Modbus, "tcp://press", {"tags": [{"key": "a", "coil": 0}] * 2}, "occurs twice"),
+        (WebFeed, "0.0.0.0:80", {}, "give it a token"),
+    ],
+)
+def test_wrong_settings_are_refused_without_showing_a_secret(
+    kind: Any, url: str, options: Any, error: str
+) -> None:
+    with pytest.raises(ConfigError, match=error) as raised:
+        kind(url, **options)
+    assert "sesame" not in str(raised.value)
+
+
+def test_a_missing_library_gives_the_command_that_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "meshfold.connectors.postgres")
+    monkeypatch.setitem(sys.modules, "asyncpg", None)
+    with pytest.raises(ConfigError, match=r"needs asyncpg.*pip install 'meshfold\[postgres\]'"):
+        _ = meshfold.connectors.Postgres
+
+
+@pytest.mark.parametrize(
+    ("payload", "outcome"),
+    [
+        (b'{"d": {"v": 1.5}, "t": 1.25}', 1_250_000),
+        (b'{"d": {"v": 1.5}, "t": "2030-01-31T08:00Z"}', datetime(2030, 1, 31, 8, tzinfo=UTC)),
+        (b'{"d": 3, "t": 1}', "it has no field d.v"),
+        (b'{"d": {"v": 1.5}, "t": true}', "neither a text nor a number"),
+        (b"[" * 100_000, ""),
+        (b"", ""),
+    ],
+    ids=range(6),
+)
+def test_a_message_is_a_reading_or_is_refused_with_its_bytes(payload: bytes, outcome: object) -> None:
+    reading = MessageDecoder({"value": "d.v", "time": "t", "time_unit": "ms"}).decode(
+        Schema.float(), payload, "a"
+    )
+    if isinstance(outcome, str):
+        assert (reading.quality, reading.raw) == ("refused", payload) and outcome in reading.reason
+    else:
+        assert (reading.quality, reading.value, reading.time) == ("good", 1.5, outcome)
+
+
+def test_neighbours_share_a_request_and_a_hole_is_never_read() -> None:
+    addresses = [*range(0, 140, 2), 141]
+    tags = read_tags([{"key": str(at), "holding": at, "type": "int32", "order": "ABCD"} for at in addresses])
+    assert [(block.address, block.size) for block in blocks_of(tags.values())] == [
+        (0, 124),
+        (124, 16),
+        (141, 2),
+    ]

@@ -1,0 +1,129 @@
+"""Checks the arguments of `Node.source` and `Node.sink`."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Any, Final
+
+from meshfold.core import Route, WriteBinding
+from meshfold.core.durations import Duration, positive_ns, to_seconds
+from meshfold.core.errors import WiringError
+from meshfold.core.model.route import check_route
+from meshfold.core.ports.connectors import Sink, Source, TakesSetpoints
+from meshfold.mesh.connecting.side_routes import quality_route
+from meshfold.mesh.live.handler_spec import HandlerSpec
+
+__all__ = ("SinkOptions", "SourceOptions", "election_of")
+
+_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
+IDS_MAX: Final = 10_000_000
+LINGER_S_MAX: Final = 60.0
+
+
+def election_of(name: str) -> str:
+    """Return the name of the election of a source or a sink with failover."""
+    return f"connectors/{name}"
+
+
+@dataclass(frozen=True, slots=True)
+class SourceOptions:
+    """The checked arguments of `Node.source`."""
+
+    name: str
+    route: Route[Any]
+    failover: bool
+    linger_s: float
+    silent_s: float | None
+    ahead_ns: int | None
+    ids_max: int
+    setpoints: WriteBinding[Any, Any] | None
+
+    @classmethod
+    def of(
+        cls,
+        name: str,
+        source: object,
+        into: Route[Any],
+        *,
+        failover: bool = False,
+        linger: Duration = "50ms",
+        silent_after: Duration | None = None,
+        ahead_max: Duration | None = "1m",
+        ids_max: int = 100_000,
+        setpoints: WriteBinding[Any, Any] | None = None,
+    ) -> SourceOptions:
+        """Raises the `WiringError` of `Node.source`."""
+        _check(name, source, Source, into)
+        if into.placeholders:
+            raise WiringError(f"{into.text} has placeholders", fix="fill them with .of(...)", item="into")
+        quality_route(into)
+        if type(ids_max) is not int or not 1 <= ids_max <= IDS_MAX:
+            raise WiringError(f"ids_max cannot be {ids_max!r}", fix=f"use 1 to {IDS_MAX}", item="ids_max")
+        linger_s = to_seconds(linger, "linger")
+        if not 0 <= linger_s <= LINGER_S_MAX:
+            raise WiringError(f"linger cannot be {linger!r}", fix="use at most a minute", item="linger")
+        if setpoints is not None and not isinstance(source, TakesSetpoints):
+            raise WiringError(f"{type(source).__name__} takes no setpoints", item="setpoints")
+        if setpoints is not None and setpoints.ack is None:
+            raise WiringError(
+                "without acknowledgements, a writer would not learn that its setpoint was refused",
+                fix="make the binding with acknowledged=True",
+                item="setpoints",
+            )
+        silent_s = None if silent_after is None else positive_ns(silent_after, "silent_after") / 1e9
+        ahead_ns = None if ahead_max is None else positive_ns(ahead_max, "ahead_max")
+        return cls(name, into, failover, linger_s, silent_s, ahead_ns, ids_max, setpoints)
+
+
+@dataclass(frozen=True, slots=True)
+class SinkOptions:
+    """The checked arguments of `Node.sink`."""
+
+    name: str
+    route: Route[Any]
+    failover: bool
+    batch: int
+    linger_s: float
+    timeout_s: float
+
+    @classmethod
+    def of(
+        cls,
+        name: str,
+        sink: object,
+        of: Route[Any],
+        *,
+        failover: bool = False,
+        batch: int | None = None,
+        linger: Duration | None = None,
+        timeout: Duration = "30s",
+    ) -> SinkOptions:
+        """Raises the `WiringError` of `Node.sink`."""
+        _check(name, sink, Sink, of)
+        batch = getattr(sink, "batch", 1000) if batch is None else batch
+        linger = getattr(sink, "linger", "100ms") if linger is None else linger
+        spec = HandlerSpec.of(len, name, 1, None, batch, linger)
+        return cls(name, of, failover, spec.batch or 1, spec.linger_s, positive_ns(timeout, "timeout") / 1e9)
+
+
+def _check(name: object, connector: object, kind: type, route: Route[Any]) -> None:
+    what = kind.__name__.lower()
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise WiringError(
+            f"{name!r:.80} cannot be the name of a {what}",
+            fix="use up to 64 of a-z, 0-9, _ and -",
+            item="name",
+        )
+    if isinstance(connector, type) or not isinstance(connector, kind):
+        raise WiringError(
+            f"what was given for {name} is not a {what}",
+            fix=f"pass an object with the methods of meshfold.connectors.{kind.__name__}",
+            item=what,
+        )
+    if check_route(route).contract not in ("at_least_once", "effectively_once"):
+        raise WiringError(
+            f"{route.text} does not store its events, so the {what} {name} would lose some",
+            fix='declare the route with keep="7d"',
+            item=route.text,
+        )

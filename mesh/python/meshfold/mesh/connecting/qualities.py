@@ -1,0 +1,80 @@
+"""`Qualities`: which tags of a source are good. It has no clock, and publishes nothing.
+
+Invariant: each change of a tag's quality is returned once, and nothing else is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, Literal, NamedTuple
+
+__all__ = ("Qualities", "QualityChange")
+
+#: Tags whose quality is remembered. A further one that is not good is reported each time.
+TAGS_MAX: Final = 65_536
+
+_Level = Literal["good", "uncertain", "bad"]
+
+
+class QualityChange(NamedTuple):
+    """The new quality of a tag, or with the key None that of the whole source."""
+
+    key: str | None
+    quality: _Level
+    reason: str
+    time_ns: int | None
+
+
+class Qualities:
+    """The tags of one source.
+
+    :param follows_good: whether good tags are remembered, so that a gap or a silence can make them bad
+    :param good: the tags that were good when the last run ended
+    """
+
+    def __init__(self, *, follows_good: bool, good: Iterable[str | None] = ()) -> None:
+        self._follows_good = follows_good
+        #: when each good tag was last heard, in seconds
+        self._heard_s: dict[str | None, float] = dict.fromkeys(good, 0.0)
+        #: the quality and the reason of the others
+        self.not_good: dict[str | None, tuple[_Level, str]] = {}
+
+    @property
+    def good(self) -> list[str | None]:
+        """The tags that are known to be good."""
+        return list(self._heard_s)
+
+    def heard(self, key: str | None, now_s: float, time_ns: int | None) -> QualityChange | None:
+        """Note a good reading."""
+        if key in self._heard_s:
+            self._heard_s[key] = now_s
+            return None
+        is_followed = self._follows_good and len(self._heard_s) < TAGS_MAX
+        if is_followed:
+            self._heard_s[key] = now_s
+        was_bad = self.not_good.pop(key, None) is not None
+        return QualityChange(key, "good", "", time_ns) if is_followed or was_bad else None
+
+    def failed(self, change: QualityChange) -> QualityChange | None:
+        """Note that a tag is not good."""
+        self._heard_s.pop(change.key, None)
+        before = self.not_good.get(change.key)
+        if before is not None or len(self.not_good) < TAGS_MAX:
+            self.not_good[change.key] = change.quality, change.reason
+        return None if before is not None and before[0] == change.quality else change
+
+    def lose_all(self, reason: str, time_ns: int) -> list[QualityChange]:
+        """Make the source and all its tags bad."""
+        return self._lose(dict.fromkeys([None, *self._heard_s]), reason, time_ns)
+
+    def lose_silent(self, before_s: float, reason: str, time_ns: int) -> list[QualityChange]:
+        """Make the tags bad that were last heard before a time."""
+        return self._lose([key for key, at_s in self._heard_s.items() if at_s < before_s], reason, time_ns)
+
+    def _lose(self, keys: Iterable[str | None], reason: str, time_ns: int) -> list[QualityChange]:
+        changes = [self.failed(QualityChange(key, "bad", reason, time_ns)) for key in keys]
+        return [change for change in changes if change is not None]
+
+    def restart_silence(self, now_s: float) -> None:
+        """Count the silence of each good tag from now on."""
+        self._heard_s = dict.fromkeys(self._heard_s, now_s)

@@ -1,0 +1,106 @@
+"""`ConnectorRuns`: starts the sources and sinks of one node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from meshfold.core import Route
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.errors import WiringError
+from meshfold.core.model.policy import FlowPolicy
+from meshfold.core.model.registry import Action
+from meshfold.core.ports.connectors import Sink, Source
+from meshfold.mesh.connecting.options import SinkOptions, SourceOptions, election_of
+from meshfold.mesh.connecting.run import ConnectorRun
+from meshfold.mesh.connecting.side_routes import quality_route, refused_route
+from meshfold.mesh.connecting.sink_run import SinkRun
+from meshfold.mesh.connecting.source_run import SourceRun
+from meshfold.mesh.live import Bridge
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.protocol.report import ConnectorRow
+from meshfold.mesh.rpc.election import Election
+from meshfold.mesh.store.options import ReadOptions
+from meshfold.mesh.store.routes import DurableRoutes
+
+__all__ = ("ConnectorRuns",)
+
+CONNECTORS_MAX: Final = 1024
+#: What the broker keeps of each route beside that of a source.
+SIDE_BYTES: Final = 16 * 1024 * 1024
+_WAITING: Final = FlowPolicy("propagate", overflow="block")
+
+
+class ConnectorRuns:
+    """The connectors of a node. They end with the scope.
+
+    :param share: `Node.share`
+    :param election: `Node.election`
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        scope: Scope,
+        routes: DurableRoutes,
+        share: Callable[..., Bridge],
+        election: Callable[[str], Election],
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._scope = scope
+        self._routes = routes
+        self._share = share
+        self._election = election
+        self._runs: dict[str, ConnectorRun] = {}
+
+    def rows(self) -> list[ConnectorRow]:
+        """Return the open connectors for the node's report."""
+        return [run.row() for run in list(self._runs.values()) if run.state != "closed"]
+
+    def source(self, source: Source, options: SourceOptions) -> Bridge:
+        """Start a source. Raises as `Node.source`."""
+        self._require_free(options.name)
+        route = options.route
+        sides: list[Route[Any]] = [quality_route(route), refused_route(route)]
+        requests = [] if options.setpoints is None else [options.setpoints.request]
+        for owned in (route, *sides, *requests):
+            self._trust.require(Action.OWN, owned)
+        # A program may have shared it with limits of its own.
+        if not getattr(self._routes.shared(route.address), "in_cut", False):
+            self._share(route, contract="effectively_once", flow=_WAITING)
+        for side in sides:
+            self._share(side, contract="effectively_once", flow=_WAITING, keep_bytes=SIDE_BYTES)
+        election = self._election(election_of(options.name)) if options.failover else None
+        gate = self._routes.source_gate
+        committer = self._routes.committer
+        return self._start(
+            SourceRun(self._me, self._scope, committer, gate, self._share, source, options, election)
+        )
+
+    def sink(self, sink: Sink, options: SinkOptions) -> Bridge:
+        """Start a sink. Raises as `Node.sink`."""
+        self._require_free(options.name)
+        self._trust.require(Action.META_READ, options.route)
+        reading = ReadOptions("at_least_once", options.name, None)
+        self._routes.require_free_name(options.route, reading)
+        election = self._election(election_of(options.name)) if options.failover else None
+        run = SinkRun(self._me.name, self._scope, self._routes, sink, options, election)
+        self._routes.reserve_name(options.route, reading, run)
+        return self._start(run)
+
+    def _require_free(self, name: str) -> None:
+        self._runs = {known: run for known, run in self._runs.items() if run.state != "closed"}
+        if name in self._runs:
+            raise WiringError(
+                f"there is a {self._runs[name].kind} {name} already", fix="use another name", item="name"
+            )
+        if len(self._runs) >= CONNECTORS_MAX:
+            raise WiringError(f"a node has at most {CONNECTORS_MAX} sources and sinks", item="name")
+
+    def _start(self, run: ConnectorRun) -> Bridge:
+        self._runs[run.name] = run
+        run.start()
+        return run

@@ -1,0 +1,146 @@
+"""`SourceRun`: reads a source, saves what it has read, and only then acknowledges."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from meshfold.core import Route, SystemClock
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.ports.connectors import Setup, Source, TakesSetpoints
+from meshfold.mesh.connecting.options import SourceOptions
+from meshfold.mesh.connecting.run import OPEN_S, ConnectorRun
+from meshfold.mesh.connecting.setpoints import Setpoints
+from meshfold.mesh.connecting.side_routes import quality_route, refused_route
+from meshfold.mesh.connecting.source_store import SourceStore
+from meshfold.mesh.live import Bridge
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.rpc.election import Election
+from meshfold.mesh.store.committer import Committer
+
+__all__ = ("SourceRun",)
+
+#: After a read of so many readings the next one follows at once, because the source has a backlog.
+BACKLOG_READINGS: Final = 500
+#: Seconds between two looks at silent tags, and after which a connection without readings counts as working.
+LOOK_S: Final = 1.0
+#: Tags that a problem names.
+NAMED_MAX: Final = 3
+
+
+class SourceRun(ConnectorRun):
+    """See `Node.source`.
+
+    :param share: shares a request route
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        parent: Scope,
+        committer: Committer,
+        gate: asyncio.Lock,
+        share: Callable[[Route[Any]], Bridge],
+        source: Source,
+        options: SourceOptions,
+        election: Election | None,
+    ) -> None:
+        super().__init__(parent, "source", options.name, me.name, options.route, election)
+        self._graph = me.graph
+        self._share = share
+        self._source = source
+        self._options = options
+        self._store = SourceStore(me.graph, committer, gate, options, self._tally)
+        self._problems = me.graph.problems.part(self._what)
+        self._scope.defer(self._problems.close)
+        #: False while readings wait for the disk. Tags are not silent meanwhile
+        self._listens = False
+
+    async def _work(self) -> None:
+        options = self._options
+        source = self._source
+        store = self._store
+        async with self._scope.child("reading") as scope:
+            follows_good = not source.replays or options.silent_s is not None
+            begin = partial(store.open, scope, follows_good=follows_good)
+            while error := await scope.attempt("state", begin, problem=f"{self._what} cannot begin"):
+                self._fail(error)
+                await self._pause()
+            scope.defer(partial(self._problems.clear, "tags"))
+            if store.read_ns:
+                await self._note_gap("the source did not run")
+            setpoints = None
+            if options.setpoints is not None and isinstance(source, TakesSetpoints):
+                setpoints = Setpoints(self._graph, scope, self._share, options.setpoints, source, self._tally)
+            while True:
+                setup = Setup(self.name, self._client, self.route, store.position)
+                await self._connection(setup, partial(self._use, setup, setpoints), source.close)
+                await self._note_gap(self._last_error)
+                await self._pause()
+
+    async def _note_gap(self, reason: str) -> None:
+        if not self._source.replays:
+            since_ns = self._store.read_ns + 1 if self._store.read_ns else SystemClock.wall_ns()
+            await self._store.save_changes(self._store.qualities.lose_all(reason, since_ns))
+            self._problems.clear("tags")
+
+    async def _use(self, setup: Setup, setpoints: Setpoints | None) -> None:
+        async with asyncio.timeout(OPEN_S):
+            await self._source.open(setup)
+        self._connected()
+        self._store.qualities.restart_silence(self._loop.time())
+        writing = [] if setpoints is None else [setpoints.serve(setup)]
+        await first_of(self._read(), self._watch(), *writing)
+
+    async def _read(self) -> None:
+        loop = self._loop
+        while True:
+            self._listens = True
+            readings = await self._source.read()
+            self._listens = False
+            began_s = loop.time()
+            await self._store.save(readings)
+            async with asyncio.timeout(OPEN_S):
+                await self._source.ack()
+            self._worked()
+            if loop.time() - began_s > LOOK_S:
+                self._store.qualities.restart_silence(loop.time())
+            if readings.missing:
+                self._tally["gaps"] += 1
+                text = f"readings may be missing: {readings.missing} (this is shown until it restarts)"
+                self._problems.report("gap", text, severity="warning")
+            self._listens = True
+            if len(readings.items) < BACKLOG_READINGS:
+                await asyncio.sleep(began_s + self._options.linger_s - loop.time())
+
+    async def _watch(self) -> None:
+        silent_s = self._options.silent_s
+        while True:
+            await asyncio.sleep(min(LOOK_S, silent_s or LOOK_S))
+            self._scope.clear("connection")
+            if silent_s is not None and self._listens:
+                reason = f"it has been silent for {silent_s:g} s"
+                silent = self._store.qualities.lose_silent(
+                    self._loop.time() - silent_s, reason, SystemClock.wall_ns()
+                )
+                await self._store.save_changes(silent)
+            self._report()
+
+    def _report(self) -> None:
+        not_good = {key: state for key, state in self._store.qualities.not_good.items() if key is not None}
+        if not_good:
+            named = [f"{key} is {level}: {why}" for key, (level, why) in list(not_good.items())[:NAMED_MAX]]
+            text = f"tags that are not good: {len(not_good)} ({'; '.join(named)})"
+            self._problems.report("tags", text, fix=f"see the route {quality_route(self.route).text}")
+        else:
+            self._problems.clear("tags")
+        if refused := self._tally["refused"]:
+            self._problems.report(
+                "refused",
+                f"records that it has refused since its start: {refused}; the last: {self._store.last_refusal}",
+                fix=f"they are on the route {refused_route(self.route).text}",
+                severity="warning",
+            )

@@ -1,0 +1,218 @@
+"""`SourceStore`: publishes the readings of one source, and saves its position with them.
+
+It is an input of the node's cuts (`store/committer.py`). So one transaction has the events, the position, the ids that were seen, and
+all that the node's operators have made of the events.
+
+Invariant: no cut is taken while only a part of some readings is published.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, Final
+
+import msgspec
+
+from meshfold.core import Graph, Route, SystemClock
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.durations import instant_ns
+from meshfold.core.errors import MeshfoldError, WiringError, WouldBlock
+from meshfold.core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
+from meshfold.mesh.connecting.options import SourceOptions
+from meshfold.mesh.connecting.qualities import Qualities, QualityChange
+from meshfold.mesh.connecting.recent_ids import RecentIds
+from meshfold.mesh.connecting.side_routes import Quality, RefusedRecord, quality_route, refused_route
+from meshfold.mesh.store.committer import Committer
+from meshfold.mesh.store.downstream import poll_until
+
+__all__ = ("SourceStore",)
+
+#: A value must fit into a frame. A larger one would be dropped after its source has acknowledged it.
+VALUE_BYTES_MAX: Final = 512 * 1024
+PAYLOAD_BYTES_MAX: Final = 256 * 1024
+KEY_BYTES_MAX: Final = 255
+
+
+class _SavedSource(msgspec.Struct, array_like=True):
+    position: bytes | None = None
+    #: when the last readings were saved; 0 before the first
+    read_ns: int = 0
+
+
+class SourceStore:
+    """The saved state of a source. Implements `Input`.
+
+    :param gate: held while readings are published. Whoever else holds it pauses all sources of the node
+    :param tally: gets the readings that were `published`, `repeated`, `refused` or `not_good`
+    """
+
+    def __init__(
+        self,
+        graph: Graph,
+        committer: Committer,
+        gate: asyncio.Lock,
+        options: SourceOptions,
+        tally: Counter[str],
+    ) -> None:
+        self._graph = graph
+        self._committer = committer
+        self._gate = gate
+        self._options = options
+        self._tally = tally
+        self._quality = quality_route(options.route)
+        self._refused = refused_route(options.route)
+        self._key = f"source/{options.route.address}/{options.name}"
+        self._saved = _SavedSource()
+        self._ids = RecentIds("", options.ids_max, ())
+        self.qualities = Qualities(follows_good=False)
+        self._unsaved: dict[str, bytes] = {}
+        self._written = asyncio.Event()
+        self.busy = False
+        self.last_refusal = ""
+
+    @property
+    def position(self) -> bytes | None:
+        """That of the last readings."""
+        return self._saved.position
+
+    @property
+    def read_ns(self) -> int:
+        """When readings were last saved, in whichever run; 0 if never."""
+        return self._saved.read_ns
+
+    async def open(self, scope: Scope, *, follows_good: bool) -> None:
+        """Load what was saved, and take part in cuts until the scope closes. Raises as `Committer.restore`."""
+        committer = self._committer
+        store = committer.store
+        committer.observers.add(self._options.route)
+        await committer.restore()
+        await poll_until(lambda: committer.unsaved_note(self._key) is None)
+        if note := await store.note(self._key):
+            self._saved = msgspec.msgpack.decode(note, type=_SavedSource)
+        prefix = f"{self._key}/ids/"
+        self._ids = RecentIds(prefix, self._options.ids_max, await store.notes(prefix))
+        good = await store.note(f"{self._key}/good") if follows_good else None
+        tags = msgspec.msgpack.decode(good, type=list[str | None]) if good else []
+        self.qualities = Qualities(follows_good=follows_good, good=tags)
+        committer.inputs.append(self)
+        scope.defer(lambda: committer.remove_input(self))
+
+    def notes(self) -> dict[str, bytes]:
+        """What the next cut has to save."""
+        return dict(self._unsaved)
+
+    def committed(self, notes: dict[str, bytes]) -> None:
+        """Note that a cut is on the disk."""
+        self._unsaved = {key: data for key, data in self._unsaved.items() if notes.get(key) is not data}
+        if not self._unsaved:
+            self._written.set()
+
+    async def save(self, readings: Readings) -> None:
+        """Publish readings, and return when they are on the disk. It waits for as long as that takes."""
+        async with self._gate:
+            self.busy = True
+            now_ns = SystemClock.wall_ns()
+            now_s = asyncio.get_running_loop().time()
+            changes: list[QualityChange] = []
+            if readings.missing:
+                changes += self.qualities.lose_all(readings.missing, self.read_ns or now_ns)
+            if None in self.qualities.not_good and any(item.key is not None for item in readings.items):
+                del self.qualities.not_good[None]
+                changes.append(QualityChange(None, "good", "", now_ns))
+            for reading in readings.items:
+                if reading.id is not None and not self._ids.add(reading.key, reading.id):
+                    self._tally["repeated"] += 1
+                elif change := await self._take(reading, now_ns, now_s):
+                    changes.append(change)
+            position = self.position if readings.position is None else readings.position
+            self._saved = _SavedSource(position, now_ns)
+            await self._finish(changes, len(readings.items))
+        await self._written.wait()
+
+    async def save_changes(self, changes: Sequence[QualityChange]) -> None:
+        """Publish changes of quality. The next cut has them."""
+        if changes:
+            async with self._gate:
+                await self._finish(changes, len(changes))
+
+    async def _finish(self, changes: Sequence[QualityChange], events: int) -> None:
+        for change in changes:
+            quality = Quality(self._options.name, change.quality, _printable(change.reason))
+            await self._publish(self._quality, quality, change.key, change.time_ns)
+        if changes:
+            self._unsaved[f"{self._key}/good"] = msgspec.msgpack.encode(self.qualities.good)
+        self._unsaved |= self._ids.take_notes()
+        self._unsaved[self._key] = msgspec.msgpack.encode(self._saved)
+        self._written.clear()
+        self.busy = False
+        self._committer.delivered(max(events, 1))
+
+    async def _take(self, reading: Reading, now_ns: int, now_s: float) -> QualityChange | None:
+        """Publish a reading, or refuse it. Return how it changes the quality of its tag."""
+        if reading.quality == "refused":
+            await self._refuse(reading, reading.reason)
+            return None
+        key = reading.key
+        try:
+            _check_key(key)
+            time_ns = self._time_of(reading, now_ns)
+            if reading.quality != "good":
+                self._tally["not_good"] += 1
+                return self.qualities.failed(QualityChange(key, reading.quality, reading.reason, time_ns))
+            self._check_size(reading.value)
+            await self._publish(self._options.route, reading.value, key, time_ns)
+        except (MeshfoldError, ValueError, TypeError, OverflowError) as error:
+            await self._refuse(reading, str(error))
+            return None
+        self._tally["published"] += 1
+        # A value that has not changed during a gap has an old time, and does not end the gap earlier.
+        return self.qualities.heard(key, now_s, time_ns if time_ns and time_ns > self.read_ns else now_ns)
+
+    def _time_of(self, reading: Reading, now_ns: int) -> int | None:
+        if reading.time is None:
+            return None
+        time_ns = instant_ns(reading.time, "time")
+        if not 0 <= time_ns < 2**63:
+            raise WiringError("its time is before 1970 or after 2262", item="time")
+        ahead_ns = self._options.ahead_ns
+        if ahead_ns is not None and time_ns > now_ns + ahead_ns:
+            raise WiringError(
+                f"its time is {(time_ns - now_ns) / 1e9:.0f} s ahead of this node's, and would close windows too early",
+                fix="set the clock that is wrong, or raise ahead_max",
+                item="time",
+            )
+        return time_ns
+
+    def _check_size(self, value: object) -> None:
+        route = self._options.route
+        if not isinstance(value, float | int) and len(route.encode_value(value)) > VALUE_BYTES_MAX:
+            raise WiringError(f"it is larger than {VALUE_BYTES_MAX} bytes", item="value")
+
+    async def _refuse(self, reading: Reading, reason: str) -> None:
+        payload = ascii(reading.value).encode() if reading.raw is None else reading.raw
+        record = RefusedRecord(
+            self._options.name, _printable(reason), payload[:PAYLOAD_BYTES_MAX], len(payload)
+        )
+        key = None if reading.key is None else str(reading.key).encode(errors="replace")[:KEY_BYTES_MAX]
+        await self._publish(self._refused, record, key.decode(errors="ignore") if key else None, None)
+        self._tally["refused"] += 1
+        self.last_refusal = record.reason
+
+    async def _publish(self, route: Route[Any], value: object, key: str | None, time_ns: int | None) -> None:
+        try:
+            self._graph.try_publish(route, value, key=key, time=time_ns)
+        except WouldBlock:
+            await self._graph.apublish(route, value, key=key, time=time_ns)
+
+
+def _check_key(key: object) -> None:
+    if key is not None and not (
+        isinstance(key, str) and key.isprintable() and len(key.encode()) <= KEY_BYTES_MAX
+    ):
+        raise WiringError(f"its key is not a printable text of at most {KEY_BYTES_MAX} bytes", item="key")
+
+
+def _printable(reason: str) -> str:
+    return reason[:REASON_CHARS_MAX].encode(errors="replace").decode()

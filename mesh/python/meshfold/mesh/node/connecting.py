@@ -1,0 +1,156 @@
+"""`Node.source` and `Node.sink`."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from typing import TYPE_CHECKING, Any
+
+from meshfold.core import Route, WriteBinding
+from meshfold.core.durations import Duration
+from meshfold.core.errors import WiringError
+from meshfold.mesh.live import Bridge
+from meshfold.mesh.node.everyday import Everyday
+from meshfold.mesh.rpc.election import Election
+
+if TYPE_CHECKING:
+    from meshfold.core.ports.connectors import Sink, Source
+    from meshfold.mesh.connecting.runs import ConnectorRuns
+    from meshfold.mesh.node.replica import ReplicaProcess
+    from meshfold.mesh.node.session import Session
+
+__all__ = ("RunsConnectors",)
+
+
+class RunsConnectors(Everyday):
+    """The part of `Node` that has its sources and sinks."""
+
+    #: None unless the node is one of several replicas
+    _replica: ReplicaProcess | None
+
+    @abstractmethod
+    def election(self, name: str) -> Election:
+        """See `Node.election`."""
+
+    def source(
+        self,
+        name: str,
+        source: Source,
+        *,
+        into: Route[Any],
+        failover: bool = False,
+        linger: Duration = "50ms",
+        silent_after: Duration | None = None,
+        ahead_max: Duration | None = "1m",
+        ids_max: int = 100_000,
+        setpoints: WriteBinding[Any, Any] | None = None,
+    ) -> Bridge:
+        """Publish what another system has on a durable route. It works before and after the node is entered.
+
+        Readings, the source's position, and what this node's pipelines make of them are saved in one transaction. Only then does
+        the source acknowledge them. So declare those pipelines together with the source, best before the node is entered. The
+        source connects again after every failure, for ever, and `meshfold status` says why it is not connected.
+
+        Only good readings become events, in the order in which they were read. Each change of a tag's quality goes to the route
+        `STREAM-quality`. A record that cannot be used goes to `STREAM-refused`, and stops nothing.
+
+        The result is `ready` while the source is connected. Its `counters` have the readings that were `published`, `repeated`,
+        `refused` or `not_good`, and the `connections`, `failures` and `gaps`.
+
+        :param name: of its saved position: up to 64 of `a-z 0-9 _ -`
+        :param failover: run it on only one of the nodes that declare it: the leader of the election `connectors/NAME`. Recent ids
+            and the states of pipelines stay on each node
+        :param linger: the least time between two transactions, unless the source has a backlog. More saves processor time
+        :param silent_after: the time without a reading after which a tag is bad. None: never
+        :param ahead_max: refuse a reading whose time is further ahead of this node's clock. None: accept all
+        :param ids_max: how many ids of readings are remembered, to drop repeats
+        :param setpoints: a binding with `acknowledged=True`. Its requests are written to the tag that their key names, within
+            three seconds or never. While the device is away they are `refused`
+        :raises WiringError: if an argument is invalid, the name is taken, the route is not durable, or this node is a replica,
+            reads the route, or shares it in another way
+        :raises GrantDenied: if this node does not own the route and the two beside it
+        """
+        from meshfold.mesh.connecting.options import SourceOptions
+
+        options = SourceOptions.of(
+            name,
+            source,
+            into,
+            failover=failover,
+            linger=linger,
+            silent_after=silent_after,
+            ahead_max=ahead_max,
+            ids_max=ids_max,
+            setpoints=setpoints,
+        )
+
+        def start(session: Session) -> Bridge:
+            if session.bridges.is_read(into.address):
+                raise WiringError(
+                    f"this node reads {into.text} from the mesh, so after a restart it would get the events of {name} again",
+                    fix="declare the source first",
+                    item=into.text,
+                )
+            run = self._connectors(session).source(source, options)
+            self._pipes_of(session).note_written(into)
+            return run
+
+        return self._declare(f"the source {name}", start)
+
+    def sink(
+        self,
+        name: str,
+        sink: Sink,
+        *,
+        of: Route[Any],
+        failover: bool = False,
+        batch: int | None = None,
+        linger: Duration | None = None,
+        timeout: Duration = "30s",
+    ) -> Bridge:
+        """Write the events of a durable route to another system. It works before and after the node is entered.
+
+        The sink begins at the first stored event, and gets those of a key in order. While it is down they wait in the store, for as
+        long as the route keeps them. It connects again after every failure, for ever, and `meshfold status` says why it is not
+        connected. An event that it rejects becomes a dead letter, and stops nothing: see `meshfold reader show`.
+
+        The result is `ready` while the sink is connected. Its `counters` have the events that were `written` or `rejected`, and
+        the `batches`, `connections` and `failures`.
+
+        :param name: of its position and its dead letters: up to 64 of `a-z 0-9 _ -`
+        :param failover: run it on only one of the nodes that declare it: the leader of the election `connectors/NAME`. A sink
+            whose peer stores no position then repeats what the other node has written
+        :param batch: the most events of one write. None: the sink's attribute `batch`, else 1,000
+        :param linger: how long an event waits for a full batch. None: the sink's attribute `linger`, else 100 ms
+        :param timeout: the time after which a write has failed
+        :raises WiringError: if an argument is invalid, the name is taken, the route is not durable, or this node is a replica
+        :raises GrantDenied: if this node holds no grant with META_READ on the route. Without PAYLOAD_OPEN the sink waits
+        """
+        from meshfold.mesh.connecting.options import SinkOptions
+
+        options = SinkOptions.of(
+            name, sink, of, failover=failover, batch=batch, linger=linger, timeout=timeout
+        )
+        return self._declare(
+            f"the sink {name}", lambda session: self._connectors(session).sink(sink, options)
+        )
+
+    def _connectors(self, session: Session) -> ConnectorRuns:
+        from meshfold.mesh.connecting.runs import ConnectorRuns
+
+        if self._replica is not None:
+            raise WiringError(
+                "each replica would run the connector",
+                fix="give it a node of its own, or several with failover=True",
+                item="replicas",
+            )
+        with self._bridging:
+            reporter = session.reporter
+            reporter.connectors = reporter.connectors or ConnectorRuns(
+                session.me,
+                session.trust,
+                session.handler_scope,
+                session.store.routes,
+                self.share,
+                self.election,
+            )
+            return reporter.connectors

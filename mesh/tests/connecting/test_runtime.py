@@ -1,0 +1,287 @@
+"""`Node.source` and `Node.sink`, with peers in memory and on simulated time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from meshfold.connectors import Reading, Readings, Setup
+from meshfold.core import Event, Route, Schema, WriteBinding, count, route
+from meshfold.core.errors import Rejected, WiringError
+from meshfold.mesh import LocalMesh, Node
+from meshfold.mesh.connecting.recent_ids import RecentIds
+from meshfold.mesh.connecting.side_routes import quality_route, refused_route
+from meshfold.mesh.telemetry.metrics import render
+from waiting import until
+
+pytestmark = pytest.mark.simulated
+
+#: Simulated seconds between two looks of a peer.
+POLL_S = 0.05
+NUMBERS = route("gateway/line/numbers", float, keep="1d")
+COUNTS = route("gateway/line/counts", int, keep="1d")
+
+
+class Log:
+    """A peer that has a list of readings. The position is an index."""
+
+    def __init__(self, *readings: Reading, replays: bool = True) -> None:
+        self.readings = list(readings)
+        self.replays = replays
+        self.opened_at: list[int] = []
+        self.acknowledged = 0
+        self.error: Exception | None = None
+
+    async def open(self, setup: Setup) -> None:
+        setup.reveal("sesame")
+        if self.error is not None:
+            raise self.error
+        self._next = int(setup.position or 0)
+        self.opened_at.append(self._next)
+
+    async def read(self) -> Readings:
+        while len(self.readings) == self._next and self.error is None:  # noqa: ASYNC110 - simulated time
+            await asyncio.sleep(POLL_S)
+        if self.error is not None:
+            raise self.error
+        items = self.readings[self._next :]
+        self._next += len(items)
+        return Readings(items, b"%d" % self._next)
+
+    async def ack(self) -> None:
+        self.acknowledged = self._next
+
+    async def close(self) -> None:
+        pass
+
+
+class Table:
+    """A peer that stores rows with a position."""
+
+    def __init__(self) -> None:
+        self.rows: list[float] = []
+        self.position = b""
+        self.loses_answer = False
+
+    async def open(self, setup: Setup) -> bytes:
+        self._secret = setup.reveal("sesame")
+        return self.position
+
+    async def write(self, events: Sequence[Event[float]], position: bytes) -> None:
+        if any(event.value < 0 for event in events):
+            raise Rejected(f"negative, says {self._secret}")
+        self.rows += [event.value for event in events]
+        self.position = position
+        if self.loses_answer:
+            self.loses_answer = False
+            raise ConnectionResetError
+
+    async def close(self) -> None:
+        pass
+
+
+def collect(node: Node, of: Route[Any]) -> list[Event[Any]]:
+    events: list[Event[Any]] = []
+
+    async def collect(event: Event[Any]) -> None:
+        events.append(event)
+
+    node.on(of)(collect)
+    return events
+
+
+async def problems(node: Node) -> str:
+    return "\n".join(problem.text for problem in (await node.report()).problems)
+
+
+async def test_position_ids_and_windows_continue_after_a_restart(mesh: LocalMesh) -> None:
+    log = Log(*(Reading(1.0, time=second * 10**9, id=second) for second in (1, 2, 2, 3)))
+    async with mesh.node("hub") as hub:
+        counts = collect(hub, COUNTS)
+        for later in ((), (3, 4, 11)):
+            log.readings += [Reading(1.0, time=second * 10**9, id=second) for second in later]
+            node = mesh.node("gateway")
+            node.pipe(NUMBERS).window(width="10s", aggregate=count()).into(COUNTS)
+            run = node.source("log", log, into=NUMBERS)
+            async with node:
+                await until(lambda: log.acknowledged == len(log.readings))
+                assert run.counters["repeated"] == 1
+                metrics = render([await node.report()]).decode()
+        await until(lambda: counts)
+    assert (log.opened_at, [event.value for event in counts]) == ([0, 4], [4])
+    assert (
+        'connector_events_total{connector="log",kind="source",node="gateway",what="published"} 2' in metrics
+    )
+
+
+async def test_nothing_is_acknowledged_while_the_disk_fails(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from meshfold.core.errors import StoreUnavailable
+    from meshfold.mesh.store.local_store import LocalStore
+
+    def fail(*_: object) -> None:
+        raise StoreUnavailable("the disk is full", path="durable.db", because="full")
+
+    log = Log()
+    async with mesh.node("hub") as hub, mesh.node("gateway") as node:
+        await node.source("log", log, into=NUMBERS).ready(30)
+        with monkeypatch.context() as patch:
+            patch.setattr(LocalStore, "write", fail)
+            log.readings.append(Reading(1.0))
+            await until(lambda: node.graph.latest(NUMBERS))
+            await hub.report()
+            for _ in range(3):
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(1):
+                        await until(lambda: log.acknowledged)
+            assert "the disk is full" in await problems(node)
+        await until(lambda: log.acknowledged)
+
+
+async def test_what_cannot_be_used_is_refused_and_closes_no_window(mesh: LocalMesh) -> None:
+    bad = [
+        Reading(1.0, time=datetime(2099, 1, 1, tzinfo=UTC), raw=b"from 2099"),
+        Reading(1.0, time=datetime(2020, 1, 1)),
+        Reading(1.0, time=2**70),
+        Reading("text"),
+        Reading(1.0, key="\ud800"),
+        Reading(quality="refused", reason="no JSON", raw=b"{"),
+    ]
+    async with mesh.node("hub") as hub, mesh.node("gateway") as node:
+        numbers = collect(hub, NUMBERS)
+        refused = collect(hub, refused_route(NUMBERS))
+        node.source("log", Log(*bad, Reading(2.0)), into=NUMBERS)
+        await until(lambda: numbers and len(refused) == len(bad))
+        assert [event.value for event in numbers] == [2.0]
+        assert refused[0].value.payload == b"from 2099" and "ahead of this node's" in refused[0].value.reason
+        await until(node.graph.problems.open)
+        assert "has refused since its start: 6; the last: no JSON" in await problems(node)
+
+
+async def test_silence_outages_and_restarts_show_as_bad_quality(mesh: LocalMesh) -> None:
+    log = Log(Reading(1.0, "a"), replays=False)
+    async with mesh.node("hub") as hub:
+        qualities = collect(hub, quality_route(NUMBERS))
+
+        def of_a() -> list[tuple[str, str]]:
+            return [(event.value.quality, event.value.reason) for event in qualities if event.key == "a"]
+
+        async with mesh.node("gateway") as node:
+            node.source("log", log, into=NUMBERS, silent_after="20s")
+            await until(lambda: len(of_a()) == 2)
+            assert "a is bad: it has been silent for 20 s" in await problems(node)
+            log.readings += [Reading(9.0, "a", quality="uncertain", reason="drift"), Reading(2.0, "a")]
+            await until(lambda: len(of_a()) == 4)
+            log.error = OSError("the password sesame is wrong")
+            await until(lambda: len(of_a()) == 5)
+            assert "the password REDACTED is wrong" in await problems(node)
+            log.error = None
+            log.readings.append(Reading(3.0, "a"))
+            await until(lambda: len(of_a()) == 6)
+        async with mesh.node("gateway") as node:
+            node.source("log", log, into=NUMBERS)
+            await until(lambda: len(of_a()) == 7)
+    assert [level for level, _ in of_a()] == ["good", "bad", "uncertain", "good", "bad", "good", "bad"]
+    assert [of_a()[4][1], of_a()[6][1]] == [
+        "OSError: the password REDACTED is wrong",
+        "the source did not run",
+    ]
+
+
+async def test_a_setpoint_without_an_answer_ends_the_connection_and_those_behind_it_are_refused(
+    mesh: LocalMesh,
+) -> None:
+    class Hanging(Log):
+        begun: list[float] = []  # noqa: RUF012 - there is one instance
+
+        async def write(self, key: str, value: float) -> float:
+            self.begun.append(value)
+            return await asyncio.Future()
+
+    setpoint = WriteBinding.logical("gateway", "line", "setpoint", schema=Schema.float(), acknowledged=True)
+    device = Hanging()
+    async with mesh.node("hub"), mesh.node("gateway") as node:
+        run = node.source("press", device, into=NUMBERS, setpoints=setpoint)
+        await run.ready(30)
+        answers = await asyncio.gather(
+            *(node.request(setpoint.request, value, key="a") for value in (1.0, 2.0))
+        )
+        await until(lambda: len(device.opened_at) == 2)
+        assert [answer.state for answer in answers] == ["taken", "refused"]
+        assert (device.begun, run.counters["setpoints_unknown"]) == ([1.0], 1)
+
+
+async def test_the_position_of_the_peer_makes_a_sink_exactly_once(mesh: LocalMesh) -> None:
+    results = route("hub/line/results", float, keep="1d")
+    table = Table()
+    async with mesh.node("hub") as hub, mesh.node("gateway") as node:
+        run = node.sink("table", table, of=results)
+        for value in (1.0, -1.0, 2.0):
+            await hub.publish(results, value)
+        await until(lambda: len(table.rows) == 2)
+        backup = list(table.rows), table.position
+        table.loses_answer = True
+        await hub.publish(results, 3.0)
+        await until(lambda: run.counters["connections"] == 2)
+        await hub.publish(results, 4.0)
+        await until(lambda: 4.0 in table.rows)
+        assert table.rows == [1, 2, 3, 4]
+
+        await run.close()
+        table.rows, table.position = backup
+        node.sink("table", table, of=results)
+        await until(lambda: 4.0 in table.rows)
+        assert table.rows == [1, 2, 3, 4]
+        assert await problems(node) == (
+            "gateway: the reader table of hub/line/results has dead letters (1): see `meshfold reader show gateway table`"
+        )
+
+
+async def test_with_failover_one_node_runs_and_the_other_continues(mesh: LocalMesh) -> None:
+    results = route("hub/line/results", float, keep="1d")
+    table = Table()
+    logs = {"first": Log(), "second": Log()}
+    async with mesh.node("hub") as hub, mesh.node("second") as second:
+        async with mesh.node("first") as first:
+            for node in (first, second):
+                node.sink("table", table, of=results, failover=True)
+                into = route(f"{node.name}/line/numbers", float, keep="1d")
+                node.source("log", logs[node.name], into=into, failover=True)
+                await hub.publish(results, float(len(table.rows)))
+                before = len(table.rows)
+                await until(lambda: logs["first"].opened_at and len(table.rows) > before)  # noqa: B023 - it is used at once
+            assert {row.state for row in (await second.report()).connectors} == {"standby"}
+            assert not logs["second"].opened_at
+        await hub.publish(results, 2.0)
+        await until(lambda: 2.0 in table.rows and logs["second"].opened_at)
+    assert table.rows == [0, 1, 2]
+
+
+async def test_what_would_lose_or_repeat_events_is_refused(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), mesh.node("gateway") as node:
+        node.sink("taken", Table(), of=NUMBERS)
+        node.read(COUNTS)
+        wrong: list[tuple[str, Any, Route[Any], str]] = [
+            ("log", Log(), route("gateway/line/live", float), "does not store its events"),
+            ("log", Table(), NUMBERS, "is not a source"),
+            ("A b", Log(), NUMBERS, "cannot be the name"),
+            ("taken", Log(), NUMBERS, "there is a sink taken already"),
+            ("log", Log(), COUNTS, "this node reads"),
+        ]
+        for name, source, into, error in wrong:
+            with pytest.raises(WiringError, match=error):
+                node.source(name, source, into=into)
+
+
+def test_the_saved_ids_are_bounded_and_are_the_newest() -> None:
+    notes: dict[str, bytes] = {}
+    for number in range(0, 100, 2):
+        ids = RecentIds("", 10, filter(None, notes.values()))
+        assert ids.add("a", number) and ids.add("a", number + 1) and not ids.add("a", number)
+        notes |= ids.take_notes()
+    assert sum(map(bool, notes.values())) == 5
+    assert [ids.add("a", 90), ids.add("a", 89), ids.add("b", 99)] == [False, True, True]

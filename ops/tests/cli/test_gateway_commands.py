@@ -1,0 +1,84 @@
+"""`meshfold new gateway` writes one that can be checked, probed, run as the app of a node, and installed."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+from meshfold.connectors.conformance import ServerProcess
+from meshfold.connectors.conformance.bench import until
+from meshfold.mesh import LocalMesh
+from meshfold.ops.cli.app import app
+from meshfold.ops.deploy.systemd import node_unit
+from typer.testing import CliRunner
+
+
+def command(*words: object, code: int = 0) -> str:
+    result = CliRunner().invoke(app, list(map(str, words)), catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def test_check_lists_what_the_new_gateway_needs_and_its_unit_may_write_that(tmp_path: Path) -> None:
+    command("new", "gateway", tmp_path / "line")
+    file = tmp_path / "line/gateway.toml"
+    lines = command("network", "check", file, "--strict").splitlines()
+    assert {"needs --allow-connect 127.0.0.1:5020", "needs the extra meshfold[modbus]"} < set(lines)
+    assert 'needs the rule reads = ["gateway/line-7/means"]' in lines
+    assert lines[-1] == f"{file}: 1 sources, 1 actors, 1 sinks, 0 errors, 0 warnings"
+    assert "mean" in command("network", "show", file)
+    unit = node_unit("line", "line", Path("/var/lib/line"), [f"--config={tmp_path}/line/meshfold.toml"], None)
+    assert f'ReadWritePaths="/var/lib/line" "-{tmp_path}/line/pages"\n' in unit.text
+
+
+@pytest.mark.slow
+async def test_the_new_gateway_shows_the_means_of_the_demonstration_device(
+    mesh: LocalMesh, tmp_path: Path
+) -> None:
+    folder = tmp_path / "line"
+    command("new", "gateway", folder)
+    press = ServerProcess(tmp_path)
+    press.command = [sys.executable, "-m", "meshfold.ops.demo.modbus_press", str(press.port)]
+    gateway = ServerProcess(folder)
+    file = folder / "gateway.toml"
+    for path in (file, folder / "meshfold.toml"):
+        text = path.read_text().replace(":5020", f":{press.port}").replace(":8090", f":{gateway.port}")
+        path.write_text(text.replace('"5s"', '"1s"'))
+    gateway.command = [
+        sys.executable,
+        "-m",
+        "meshfold",
+        "node",
+        "run",
+        "--name=gateway",
+        f"--dir={mesh.state_dir}",
+    ]
+    gateway.command += ["--app=gateway.toml", "--config=meshfold.toml"]
+    gateway.options = {"stdin": subprocess.DEVNULL}
+    probe = ("network", "probe", file, "--config", folder / "meshfold.toml")
+    try:
+        assert "press: ConnectionError: cannot connect" in await asyncio.to_thread(command, *probe, code=1)
+        await press.start()
+        (probed,) = json.loads(await asyncio.to_thread(command, *probe, "--json"))["sources"]
+        assert [reading["key"] for reading in probed["readings"]] == ["load", "celsius"]
+        async with mesh.node("hub"), httpx.AsyncClient(trust_env=False, timeout=120) as client:
+            await gateway.start()
+            # A change of a route needs a new node, in the same process.
+            file.write_text(file.read_text().replace('keep = "30d"', 'keep = "40d"'))
+            await until(lambda: (folder / "log").read_text().count("gateway runs in mesh") == 2)
+            await until(gateway.answers)
+            url = f"http://127.0.0.1:{gateway.port}"
+            assert "Line 7" in (await client.get(url)).text
+            async with client.stream("GET", f"{url}/events") as answer:
+                async for line in answer.aiter_lines():
+                    if '"key":"load"' in line:
+                        break
+            assert 830 <= json.loads(line.removeprefix("data:"))["value"] <= 910
+    finally:
+        gateway.kill()
+        press.kill()
