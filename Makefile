@@ -1,6 +1,6 @@
 # Every target works in a new clone. It first creates .venv and builds what has changed.
 .DEFAULT_GOAL := help
-.PHONY: help bootstrap packages up test test-slow soak test-deploy test-connectors lint check imports clippy types \
+.PHONY: help bootstrap packages up test test-slow soak test-deploy test-connectors test-library lint check imports clippy types \
 	fix docs lock wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
@@ -19,6 +19,7 @@ help:
 	echo 'make soak             run chaos, kills, the life test and fuzzing, and the longest tests'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
 	echo 'make test-connectors  test every connector against its real server, and a gateway through 50 kills'
+	echo 'make test-library     test all families of the standard library, and its examples on real recordings'
 	echo 'make lint             check format, lints and generated lists; takes seconds, and builds nothing'
 	echo 'make check            the same, and Clippy, types and layers'
 	echo 'make fix              format the code, apply automatic fixes, and write generated files'
@@ -64,6 +65,10 @@ test-connectors: bootstrap
 	tools/install_peers.sh $(PEERS)
 	CI=true PATH="$$PATH:$(PEERS)" NODE_PATH=$(PEERS)/node_modules MESHFOLD_TEST_KAFKA=$(PEERS)/kafka $(PYTEST) connectors/tests $(ARGS)
 
+test-library: bootstrap
+	tools/bootstrap.sh library
+	tools/library_test.sh $(ARGS)
+
 lint: packages
 	cargo fmt --all --check
 	$(BIN)/ruff format --check .
@@ -85,7 +90,7 @@ clippy:
 
 types: packages
 	$(BIN)/python -m mypy
-	MYPYPATH=tools:core/tests:helm/tests:mesh/tests/support:ops/tests/support:connectors/tests/support:security/tests:consensus/tests $(BIN)/python -m mypy $(sort tools benchmarks $(filter-out tools/% benchmarks/%,$(wildcard */tests)))
+	MYPYPATH=tools:core/tests:helm/tests:mesh/tests/support:ops/tests/support:connectors/tests/support:library/tests/support:security/tests:consensus/tests $(BIN)/python -m mypy $(sort tools benchmarks $(filter-out tools/% benchmarks/%,$(wildcard */tests)))
 	MYPYPATH=tools:integration/containers:helm/cluster $(BIN)/python -m mypy integration/containers helm/cluster
 	$(BIN)/pyright --pythonpath $(BIN)/python
 

@@ -57,6 +57,7 @@ nav:
   - Actors:
       - guide/actors.md
       - guide/templates.md
+      - guide/library.md
       - guide/network-files.md
       - guide/connectors.md
       - guide/gateways.md
@@ -105,6 +106,7 @@ nav:
       - reference/api/core.sensors.md
       - reference/api/core.stores.md
       - reference/api/core.writes.md
+      - reference/api/library.md
       - reference/api/mesh.md
       - reference/api/ops.packs.md
       - reference/api/security.md
@@ -116,6 +118,7 @@ nav:
       - reference/chart-values.md
       - reference/expressions.md
       - reference/templates.md
+      - reference/library.md
       - reference/schemas.md
       - reference/registry.md
       - wire.md

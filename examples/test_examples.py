@@ -38,6 +38,8 @@ NEEDS_JAEGER = {"05_a_trace_in_jaeger"}
 SLOW = {"33_fleet", "34_history", "36_tests", "30_work_queue", "31_surviving_aggregation", "32_offline_site"}
 #: They start web servers with several workers.
 SOAK = {"35_shop"}
+#: They need recordings and large libraries, and run in `make test-library`.
+LIBRARY = {"40_sound_alarm", "41_camera_inference"}
 EXAMPLES = sorted(path.name for path in HERE.iterdir() if re.match(r"\d\d_", path.name))
 
 
@@ -73,7 +75,7 @@ def marked(name: str) -> Any:
     return pytest.param(name, marks=pytest.mark.deploy) if name in NEEDS_JAEGER else name
 
 
-@pytest.mark.parametrize("name", [marked(name) for name in EXAMPLES])
+@pytest.mark.parametrize("name", [marked(name) for name in EXAMPLES if name not in LIBRARY])
 @pytest.mark.covers("M127")
 def test_the_example_prints_what_it_shows(name: str, environment: dict[str, str], tmp_path: Path) -> None:
     folder = HERE / name

@@ -3,6 +3,7 @@
 #
 #   run      install the packages that Meshfold needs to run
 #   dev      install the packages of the tests and checks, too
+#   library  install the large libraries of the standard library, too
 #   engine   build the Rust engine, and install both parts of Meshfold in editable mode
 #
 # All output goes to stderr, so that `make up --json` can write its document to stdout.
@@ -106,7 +107,7 @@ step() {
     echo "bootstrap: done in $((SECONDS - begun)) s"
 }
 
-(($#)) || fail "name a step: run, dev or engine"
+(($#)) || fail "name a step: run, dev, library or engine"
 create_environment
 for name in "$@"; do
     case $name in
@@ -115,7 +116,8 @@ for name in "$@"; do
             step dev "installing the packages of the tests and checks" install_list dev <<<requirements/dev.txt
             link_sources
             ;;
+        library) step library "installing the large libraries" install_list library <<<requirements/library.txt ;;
         engine) step engine "building the engine; the first time, this takes a few minutes" build_engine < <(engine_inputs) ;;
-        *) fail "there is no step '$name': name run, dev or engine" ;;
+        *) fail "there is no step '$name': name run, dev, library or engine" ;;
     esac
 done

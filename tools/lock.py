@@ -1,6 +1,6 @@
 """Update the dependency lists in requirements/, or check them.
 
-python tools/lock.py          resolve the dependencies and write requirements/{dev,run,build}.txt
+python tools/lock.py          resolve the dependencies and write requirements/{dev,library,run,build}.txt
 python tools/lock.py --check  exit with 1 if a declared dependency is missing from a list
 
 The lists contain names, versions and hashes, but no URLs, so they work with every package mirror.
@@ -28,14 +28,23 @@ EXPORT = (
 )
 #: The extras of the image. Those of the other connectors are large, or under the LGPL.
 RUN_EXTRAS = ("server", "otel", "ui", "influx", "modbus", "mqtt", "postgres", "serial", "web")
+#: Extras with large libraries. Only `make test-library` installs them.
+HEAVY = ("gpu", "inference", "video", "vision")
 #: File name -> options of `uv export` that select its dependencies.
 LISTS: dict[str, tuple[str, ...]] = {
-    "dev.txt": ("--all-extras", "--all-groups"),
+    "dev.txt": (
+        "--all-extras",
+        *(f"--no-extra={extra}" for extra in HEAVY),
+        "--all-groups",
+        "--no-group=library",
+    ),
+    "library.txt": ("--all-extras", "--all-groups"),
     "run.txt": (*(f"--extra={extra}" for extra in RUN_EXTRAS), "--no-dev"),
     "build.txt": ("--only-group", "build"),
 }
 HEADS = {
     "dev.txt": "# Everything a checkout needs to build and to run its checks.",
+    "library.txt": "# The same as dev.txt, and the large libraries that `make test-library` needs.",
     "run.txt": "# What an installed meshfold imports, with the embedded server.",
     "build.txt": "# What building the two wheels needs.",
 }
@@ -81,8 +90,9 @@ def declared() -> dict[str, set[str]]:
     project: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     hook = project["tool"]["hatch"]["metadata"]["hooks"]["custom"]["dependencies"]
     optional: dict[str, list[str]] = project["project"]["optional-dependencies"]
-    extras = [line for lines in optional.values() for line in lines]
+    extras = [line for name, lines in optional.items() if name not in HEAVY for line in lines]
     groups: dict[str, list[Any]] = project["dependency-groups"]
+    heavy = [*groups.pop("library"), *(line for name in HEAVY for line in optional[name])]
     # An entry of a group is a requirement or the name of another group. Those groups are in `groups` themselves.
     lines = [line for group in groups.values() for line in group if isinstance(line, str)]
     # The optional packages for values (NumPy, Arrow, protobuf) are not in run.txt, because only some applications need them.
@@ -93,6 +103,7 @@ def declared() -> dict[str, set[str]]:
     return {
         "run.txt": run,
         "dev.txt": run | {requirement_name(line) for line in [*extras, *lines]},
+        "library.txt": run | {requirement_name(line) for line in [*extras, *lines, *heavy]},
         "build.txt": {requirement_name(line) for line in groups["build"]},
     }
 

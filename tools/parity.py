@@ -19,19 +19,35 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
+from meshfold.core.actors.reflow.components import COMPONENTS
+from meshfold.core.actors.reflow.library import COVERED, IMPORTED, MISSING
+
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "docs/parity.toml"
 TARGET = ROOT / "docs/parity.md"
 #: The rows of docs/hostile.toml begin with this letter.
 HOSTILE = "H"
-PLACES = ("core", "security", "consensus", "mesh", "connectors", "ops", "testing", "integration", "examples")
+PLACES = (
+    "core",
+    "security",
+    "consensus",
+    "mesh",
+    "connectors",
+    "library",
+    "ops",
+    "testing",
+    "integration",
+    "examples",
+)
 #: Marks of tests that may be skipped or may fail.
 DOUBTFUL = ("skip", "skipif", "xfail")
+#: CI does not run the tests of this folder.
+HEAVY = "library/tests_heavy/"
 TESTS_SHOWN_MAX = 3
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 HEAD = """# Parity, row by row
 
-This table lists the features of the systems that Meshfold follows, their names in Meshfold, and the tests that prove them. A row can only say `works` if it has a test that always has to pass, and CI checks that the test passed. A row that says `not yet` is missing from Meshfold.
+This table lists the features of the systems that Meshfold follows, their names in Meshfold, and the tests that prove them. A row can only say `works` if it has a test that always has to pass, and CI checks that the test passed, unless the row names another target. A row that says `not yet` is missing from Meshfold.
 
 Rows that begin with M are features of manyfold, and rows with R those of reflow.
 
@@ -60,6 +76,11 @@ class Row:
     lacks: str = ""
     elsewhere: str = ""
     tests: list[Test] = field(default_factory=list[Test])
+
+    @property
+    def is_heavy(self) -> bool:
+        """Whether only `make test-library` proves the row."""
+        return bool(self.tests) and all(test.file.startswith(HEAVY) for test in self.tests)
 
     @property
     def state(self) -> str:
@@ -142,8 +163,29 @@ def text(source: dict[str, Any], rows: dict[str, Row]) -> str:
         sure = [test for test in row.tests if test.sure]
         shown = "<br>".join(f"`{test.name}`" for test in sure[:TESTS_SHOWN_MAX])
         more = f" and {len(sure) - TESTS_SHOWN_MAX} more" if len(sure) > TESTS_SHOWN_MAX else ""
+        more += "<br>(in `make test-library`, not in CI)" if row.is_heavy else ""
         out.append(f"| {key} | {row.title} | {row.api} | {row.state} | {shown}{more} |\n")
     return "".join(out)
+
+
+def components() -> str:
+    """Return the section with each template of reflow."""
+    imported = {name: component.template for name, component in (COMPONENTS | IMPORTED).items()}
+    by_template: dict[str, list[str]] = {}
+    for name, template in imported.items():
+        by_template.setdefault(f"works: imported as `{template}`", []).append(name)
+    states = {
+        **by_template,
+        **{f"covered by {what}": names.split() for what, names in COVERED.items()},
+        **{f"missing: {why}": names.split() for why, names in MISSING.items()},
+    }
+    covered, missing = (sum(len(names.split()) for names in group.values()) for group in (COVERED, MISSING))
+    head = (
+        f"\n## Each template of reflow\n\nOf {len(imported) + covered + missing}, the importer maps {len(imported)}. "
+        f"{covered} are covered, and must be rebuilt by hand. {missing} are missing. Names are without `tpl_`.\n\n"
+        "| templates | state |\n|---|---|\n"
+    )
+    return head + "".join(f"| {', '.join(names)} | {state} |\n" for state, names in states.items())
 
 
 def passed(paths: list[Path]) -> set[str]:
@@ -166,7 +208,9 @@ def unproven(rows: dict[str, Row], good: set[str]) -> list[str]:
     return [
         f"{row.key} is claimed, and none of its tests passed"
         for row in rows.values()
-        if row.state.startswith(("works", "partly")) and not any(test.name in good for test in row.tests)
+        if row.state.startswith(("works", "partly"))
+        and not row.is_heavy
+        and not any(test.name in good for test in row.tests)
     ]
 
 
@@ -178,7 +222,7 @@ def main(arguments: list[str]) -> int:
         problems = unproven(rows, passed([Path(path) for path in arguments[1:]]))
         sys.stderr.writelines(f"parity: {problem}\n" for problem in problems)
         return 1 if problems else 0
-    wanted = text(source, rows)
+    wanted = text(source, rows) + components()
     if arguments == ["--check"]:
         if not TARGET.exists() or TARGET.read_text(encoding="utf-8") != wanted:
             sys.stderr.write("parity: docs/parity.md is outdated: run python tools/parity.py\n")

@@ -15,9 +15,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LIST = Path("docs/public-api.txt")
-PACKAGES = ("core", "security", "consensus", "mesh", "connectors", "ops", "testing")
+PACKAGES = ("core", "security", "consensus", "mesh", "connectors", "library", "ops", "testing")
 #: Packages that only Meshfold itself imports from.
-INTERNAL = re.compile(r"meshfold\.(core\.(schema|actors\.)|mesh\.|connectors\.|testing\.|ops(?!\.packs$))")
+INTERNAL = re.compile(
+    r"meshfold\.(core\.(schema|actors\.)|mesh\.|connectors\.|library\.|testing\.|ops(?!\.packs$))"
+)
 #: These packages also import what only `meshfold.mesh` uses, so their returned types are named here.
 RETURNED = {
     "meshfold.consensus": ["Leadership", "Leading", "Lease", "FencedSink"],

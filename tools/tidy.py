@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("core", "security", "consensus", "mesh", "connectors", "ops", "testing")
+PACKAGES = ("core", "security", "consensus", "mesh", "connectors", "library", "ops", "testing")
 WITH_README = (*PACKAGES, "native", "benchmarks", "examples", "integration", "helm", "tools")
 TOP = Path("mesh/python/meshfold/__init__.py")
 VAGUE_NAMES = ("one", "found")

@@ -22,14 +22,16 @@ TIMES = re.compile(
 CHOICES = re.compile(
     r"contract|overflow(_policy)?|backpressure|async_boundary|credit_class|level|secrecy|severity"
 )
-#: Numbers with such a name that are no times, and what only Meshfold calls.
+#: Numbers with such a name that are no times, fields of records that are in ns like `Event.time`, and what only Meshfold calls.
 OTHERS = {
+    "Image time",
     "KeyState time",
     "Node wait_s",
     "Restart times",
     "Retry times",
     "Route delay",
     "Route keep",
+    "Signal time",
     "SimulatedMesh.bandwidth bytes_per_s",
     "Tracing.start records_per_s",
     "Tracing.start roots_per_s",

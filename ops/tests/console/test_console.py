@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any
 
 import httpx
+import numpy
 import pytest
 from healthy_node import FLOW
 from meshfold.core import Schema, route
@@ -132,6 +133,16 @@ async def test_a_page_shows_the_stored_values_of_an_owner_that_is_down(mesh: Loc
         async with console(mesh, "operator") as (client, _, _), feed(client, "route", COUNTS.text) as values:
             first = await values(bool)
             assert (first["keys"], first["latest"][0]["value"]) == (500, "499")
+
+
+async def test_a_page_shows_a_frame_as_a_picture(mesh: LocalMesh) -> None:
+    frames = route("hub", "camera", "frames", schema=Schema.tensor("uint8", 3))
+    async with mesh.node("hub") as hub, console(mesh, "operator") as (client, _, _):
+        await hub.share(frames).ready(WAIT_S)
+        hub.graph.publish(frames, numpy.zeros((120, 160, 3), "uint8"))
+        async with feed(client, "route", frames.text) as values:
+            (row,) = (await values(lambda found: found["latest"]))["latest"]
+    assert (row["value"], row["picture"][:22]) == ('"uint8[120, 160, 3]"', "data:image/png;base64,")
 
 
 async def test_a_route_is_read_only_while_a_page_shows_it(mesh: LocalMesh) -> None:

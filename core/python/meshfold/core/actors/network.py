@@ -531,7 +531,10 @@ class Network(Closing):
         """Return warnings: inputs that get no events, orphans, states that can grow without a bound, half-placed connections.
 
         Cycles and wrong types are not among them, because `connect` refuses those.
+
+        :raises SchemaMismatch: if a type that follows from others does not fit, such as the shape of a tensor
         """
+        self._design.topology.schemas()
         return list(warnings(self._design.topology))
 
     def diagram(self, kind: Literal["mermaid", "svg", "text"] = "mermaid", *, expand: bool = False) -> str:

@@ -17,6 +17,7 @@ POOLS_MAX: Final = 64
 #: The most entries of a pool, unless it is given another limit.
 POOL_ITEMS: Final = 4096
 
+_ABSENT: Final = object()
 _IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
@@ -25,6 +26,8 @@ def copy_of(value: Any) -> Any:
     kind: Any = type(value)
     if kind in _IMMUTABLE:
         return value
+    if (own_copy := getattr(kind, "__deepcopy__", None)) is not None:
+        return own_copy(value, {})
     fields = getattr(value, "__dict__", None)
     if fields and hasattr(kind, "__dataclass_fields__") and _IMMUTABLE.issuperset(map(type, fields.values())):
         made = kind.__new__(kind)
@@ -39,6 +42,11 @@ class Memory:
 
     state: Any
     pools: dict[str, dict[Any, Any]]
+    #: the pools that the tick which works on it has asked for
+    opened: dict[str, Pool] = dataclasses.field(default_factory=dict, compare=False)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Memory, (self.state, self.pools)
 
     def save(self, actor: str) -> bytes:
         """Return it as bytes.
@@ -108,6 +116,13 @@ class Pool(MutableMapping[Any, Any]):
 
     def __delitem__(self, key: Any) -> None:
         del self._entries[key]
+
+    def pop(self, key: Any, default: Any = _ABSENT) -> Any:
+        """Remove a key and return its value, or else the default. Without one, a missing key raises `KeyError`."""
+        if key not in self._entries and default is not _ABSENT:
+            return default
+        value = self._entries.pop(key)
+        return value if key in self._own else copy_of(value)
 
     def __contains__(self, key: object) -> bool:
         return key in self._entries

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from meshfold._native import TickBase
@@ -36,13 +36,11 @@ class Ending:
     :param failure: why it failed
     :param late: an exception after `done`. The result stands
     :param timer: ns until `on_timer`. Negative: never. None: as before
-    :param pools: the pools that it has used
     """
 
     failure: str | None = None
     late: str | None = None
     timer: int | None = None
-    pools: dict[str, Pool] = field(default_factory=dict[str, Pool])
 
 
 class Tick(TickBase, Generic[S]):
@@ -84,18 +82,23 @@ class Tick(TickBase, Generic[S]):
         :param items_max: the most entries. Adding another one raises `QueueFull`
         :raises WiringError: if the tick has ended, the actor has 64 other pools, or several of its ticks run at once
         """
-        used = self._ending().pools
-        if name not in used:
-            memory = self._memory or self._remember()
-            if self._step.concurrent or len({*memory.pools, name}) > POOLS_MAX:
+        step = self._step
+        if self._over:
+            raise step.ended(self)
+        memory = self._memory or self._remember()
+        pool: Pool | None = memory.opened.get(name)
+        if pool is None:
+            pools = memory.pools
+            if step.concurrent or (name not in pools and len(pools) >= POOLS_MAX):
                 raise WiringError(
-                    f"{self._step.name} cannot have the pool {name!r}",
+                    f"{step.name} cannot have the pool {name!r}",
                     fix=f"use at most {POOLS_MAX} pools, and run one tick at a time",
-                    item=self._step.name,
+                    item=step.name,
                 )
-            memory.pools = {**memory.pools, name: dict(memory.pools.get(name, ()))}
-            used[name] = Pool(f"{self._step.name}.{name}", memory.pools[name], items_max)
-        return used[name]
+            entries = dict(pools.get(name, ()))
+            memory.pools = {**pools, name: entries}
+            pool = memory.opened[name] = Pool(f"{step.name}.{name}", entries, items_max)
+        return pool
 
     def _remember(self) -> Memory:
         committed = self._step.memory
@@ -247,7 +250,6 @@ class Tick(TickBase, Generic[S]):
         elif error is not None:
             ending.failure = reason_of(error)
         self._over = True
-        ending.pools.clear()
         if ending.failure is None and self._step.stored and self._memory is not None:
             try:
                 self._memory.save(self._step.name)

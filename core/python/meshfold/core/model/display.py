@@ -6,7 +6,7 @@ import html
 from collections.abc import Collection, Iterable
 from datetime import UTC, datetime, timedelta
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from meshfold._native import Event
 from meshfold.core.errors import MeshfoldError
@@ -32,15 +32,34 @@ def events_table(events: Collection[Event[Any]]) -> str:
 
 def _cells(event: Event[Any]) -> tuple[object, ...]:
     try:
-        value = repr(event.value)
+        value: object = _pictured(event) if event.route.schema.kind == "tensor" else repr(event.value)
     except MeshfoldError as error:
         value = f"({error.what})"
     time = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=event.time // 1000)
     return event.key, value, f"{time:%Y-%m-%d %H:%M:%S.%f}", event.seq, ", ".join(event.taints)
 
 
+class _Pictured(NamedTuple):
+    """A cell with a text, and the URL of a picture."""
+
+    text: str
+    picture: str | None
+
+
+def _pictured(event: Event[Any]) -> _Pictured:
+    from meshfold.core.model.pictures import outline_of, picture_of
+
+    return _Pictured(repr(outline_of(event)), picture_of(event))
+
+
+def _html(cell: object) -> str:
+    if not isinstance(cell, _Pictured):
+        return html.escape(_text(cell))
+    return _html(cell.text) + (f'<br><img alt="" src="{cell.picture}">' if cell.picture else "")
+
+
 def _row(tag: str, cells: Iterable[object]) -> str:
-    return "<tr>" + "".join(f"<{tag}>{html.escape(_text(cell))}</{tag}>" for cell in cells) + "</tr>"
+    return "<tr>" + "".join(f"<{tag}>{_html(cell)}</{tag}>" for cell in cells) + "</tr>"
 
 
 def _text(cell: object) -> str:

@@ -25,7 +25,7 @@ try:
 except ImportError:
     raise missing("numpy", "a tensor schema") from None
 
-__all__ = ("Layout", "TensorCodec", "empty_tensor", "from_shape", "layout_of", "record_codec")
+__all__ = ("Layout", "TensorCodec", "empty_tensor", "fields_of", "from_shape", "layout_of", "record_codec")
 
 RANK_MAX: Final = 16
 HEADER_BYTES_MAX: Final = 1 << 20
@@ -203,7 +203,7 @@ class TensorCodec:
 
     def adapt(self, data: bytes, writer: Codec) -> bytes:
         """Add the defaults of new fields, leave out those that this type does not have, and widen the numbers."""
-        fields = _fields_of(writer.decode(data))
+        fields = fields_of(writer.decode(data))
         for name, layout in self.tensors.items():
             fields[name] = fields[name].astype(layout.dtype, copy=False)
         if self._is_bare:
@@ -212,17 +212,31 @@ class TensorCodec:
         fields = {name: field for name, field in fields.items() if name in known}
         return self.encode(fields if self.declared is None else self.declared(**fields))
 
+    def from_lists(self, lists: list[Any]) -> Any:
+        """Return nested lists as a tensor that is in no record. Numbers that its dtype would cut off are refused."""
+        dtype, axes = self.tensors[_BARE]
+        tensor = numpy.array(lists, dtype, ndmin=len(axes))
+        if dtype.kind in "biu" and not numpy.array_equal(tensor.ravel(), numpy.ravel(lists)):
+            raise ValueError(f"it has numbers that are no {dtype}")
+        return tensor
+
     def rows(self, values: Any) -> Rows | None:
         """Return None, because values are encoded one by one."""
         return None
 
     def plain(self, value: Any) -> Any:
         """Return tensors as nested lists, and a record as a dict."""
-        fields = {
-            name: field.tolist() if name in self.tensors else msgspec.to_builtins(field, enc_hook=_scalar)
-            for name, field in _fields_of(value).items()
+        return self.plain_fields(fields_of(value))
+
+    def plain_fields(self, fields: Mapping[str, Any]) -> Any:
+        """Like `plain`, for the result of `fields_of`."""
+        plain = {
+            name: field.tolist()
+            if isinstance(field, numpy.ndarray)
+            else msgspec.to_builtins(field, enc_hook=_scalar)
+            for name, field in fields.items()
         }
-        return finite(fields[_BARE] if self._is_bare else fields)
+        return finite(plain[_BARE] if self._is_bare else plain)
 
 
 def _checked(array: Any, name: str, dtype: Any, rank: int, fixed: list[tuple[int, int]]) -> Any:
@@ -244,9 +258,10 @@ def _checked(array: Any, name: str, dtype: Any, rank: int, fixed: list[tuple[int
     return array
 
 
-def _fields_of(value: Any) -> dict[str, Any]:
-    if isinstance(value, numpy.ndarray):
-        return {_BARE: value}
+def fields_of(value: Any) -> dict[str, Any]:
+    """Return the fields of a value by their names. A tensor that is in no record has the empty name."""
+    if isinstance(value, numpy.ndarray | numpy.generic):
+        return {_BARE: numpy.asarray(value)}
     if isinstance(value, dict):
         return dict(value)
     return {field.name: getattr(value, field.name) for field in _declared_fields(type(value))}

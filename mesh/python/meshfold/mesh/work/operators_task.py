@@ -18,6 +18,7 @@ from meshfold._native import (
     watch_failed,
 )
 from meshfold.core import Event, Graph, ManualClock, Route
+from meshfold.core.actors.runtime.installed import installed_actors
 from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold.core.logs import get_logger
@@ -54,6 +55,8 @@ class OperatorWiring:
     measure: Callable[[Graph], Mapping[str, int]] | None = None
     #: the inputs that a stage on event time reads
     timed_inputs: tuple[Route[Any], ...] = ()
+    #: the ports and reports of its networks of actors. Their latest events are not saved
+    inner: frozenset[Route[Any]] = frozenset()
 
     @classmethod
     def of(
@@ -69,8 +72,10 @@ class OperatorWiring:
             with graph.part("work") as part:
                 build(graph)
             _refuse_queues(name, graph)
-            written = tuple(filter(_is_public, part.output_routes) if outputs is None else outputs)
-            inputs = tuple(r for r in part.input_routes if _is_public(r) and r not in written)
+            inner = _routes_of_networks(name, graph)
+            public = [r for r in part.output_routes if _is_public(r) and r not in inner]
+            written = tuple(public if outputs is None else outputs)
+            inputs = tuple(r for r in part.input_routes if _is_public(r) and r not in (*written, *inner))
             if not inputs:
                 raise WiringError(
                     f"{name} reads no route",
@@ -79,11 +84,27 @@ class OperatorWiring:
                 )
             _check_placeholders(name, inputs, written)
             timed = tuple(r for r in inputs if wants_progress(graph, r))
-            return cls(build, inputs, written, tuple(known_routes(graph)), afresh, timed_inputs=timed)
+            return cls(
+                build, inputs, written, tuple(known_routes(graph)), afresh, timed_inputs=timed, inner=inner
+            )
 
 
 def _is_public(route: Route[Any]) -> bool:
     return route.addr.layer not in ("internal", "ephemeral")
+
+
+def _routes_of_networks(name: str, graph: Graph) -> frozenset[Route[Any]]:
+    """Return the ports and the reports of the networks in a graph. Their actors must run in the turn of their events."""
+    routes = {r for r in known_routes(graph) if r.addr.plane == "debug"}
+    for actor in installed_actors(graph):
+        if actor.member.run not in ("inline", "native"):
+            raise WiringError(
+                f"the actor {actor.name} runs in a {actor.member.run}, whose results {name} could not commit with their inputs",
+                fix="add it with run='inline'",
+                item=name,
+            )
+        routes.update(actor.wiring.routes.values())
+    return frozenset(routes)
 
 
 def _check_placeholders(name: str, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
@@ -106,7 +127,8 @@ def _check_placeholders(name: str, inputs: Sequence[Route[Any]], outputs: Sequen
 def _refuse_queues(name: str, graph: Graph) -> None:
     queued = {row.edge for row in graph.flow.credit()}
     for edge in graph.flow.edges():
-        if edge.id in queued and edge.operator is None:
+        # The reports of a network wait in a stream that no result depends on.
+        if edge.id in queued and edge.operator is None and not edge.name.startswith("stream debug."):
             raise WiringError(
                 f"{edge.name} has a queue, whose events {name} would lose in a takeover",
                 fix="use operators and observers without `capacity`, or `node.queue`",
@@ -187,6 +209,8 @@ class OperatorsTask(Task):
         graph = self._graph
         parts = self._operators.save(whole=whole)
         for route in known_routes(graph):
+            if route in self._wiring.inner:
+                continue
             if route in self._routes and (event := graph.latest(route)) is not None:
                 if event.payload_size <= LATEST_BYTES_MAX and not route.placeholders:
                     parts[_LATEST + route.address] = described(route, pack_event(event))

@@ -21,6 +21,8 @@ from meshfold.ops.lookup.routes import LOAD_S, ReadArguments, find_route
 __all__ = ("RouteFeed",)
 
 KEYS_MAX: Final = 100
+#: The newest of them that get a picture.
+PICTURES_MAX: Final = 4
 #: Events in one update. The chart of a faster route shows the newest, and says how many it left out.
 POINTS_MAX: Final = 200
 #: Events that are kept, so that their causes are still known when somebody asks.
@@ -37,6 +39,8 @@ class _Row(Record, frozen=True):
     time_ms: float
     value: str
     taints: list[str]
+    #: the `data:` URL of a picture of its tensor
+    picture: str | None = None
 
 
 class _Values(Record, frozen=True):
@@ -77,7 +81,10 @@ class RouteFeed:
                     latest = graph.latest_by_key(route)
                     yield _Values(
                         keys=len(latest),
-                        latest=[_row(event) for event in islice(reversed(latest.values()), KEYS_MAX)],
+                        latest=[
+                            _row(event, pictured=at < PICTURES_MAX)
+                            for at, event in enumerate(islice(reversed(latest.values()), KEYS_MAX))
+                        ],
                         points=[_point(event) for event in stream.blocking(timeout=0)][-POINTS_MAX:],
                         skipped=sum(stream.counters.dropped.values()),
                     )
@@ -100,13 +107,28 @@ class RouteFeed:
 
 def _value(event: Event[Any]) -> Any:
     try:
+        # Without NumPy, reading the value raises an error that names the extra.
+        if event.route.schema.kind == "tensor" and event.value is not None:
+            from meshfold.core.model.pictures import outline_of
+
+            return outline_of(event)
         size = event.payload_size
         return event.route.schema.plain(event.value) if size <= VALUE_BYTES_MAX else f"({size} bytes)"
     except MeshfoldError as error:
         return f"({error.what})"
 
 
-def _row(event: Event[Any]) -> _Row:
+def _picture(event: Event[Any]) -> str | None:
+    try:
+        from meshfold.core.model.pictures import picture_of
+
+        return picture_of(event)
+    except (ImportError, MeshfoldError):
+        # The text of the row says what is wrong.
+        return None
+
+
+def _row(event: Event[Any], *, pictured: bool) -> _Row:
     # As text, because a browser would round integers beyond 53 bits.
     text = msgspec.json.format(msgspec.json.encode(_value(event)), indent=0).decode()
     return _Row(
@@ -115,6 +137,7 @@ def _row(event: Event[Any]) -> _Row:
         time_ms=event.time / 1e6,
         value=text if len(text) <= TEXT_CHARS_MAX else text[:TEXT_CHARS_MAX] + "…",
         taints=event.taints,
+        picture=_picture(event) if pictured and event.route.schema.kind == "tensor" else None,
     )
 
 

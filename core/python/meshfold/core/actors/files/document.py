@@ -19,6 +19,7 @@ from meshfold.core.actors.spec import ActorSpec, ConnectionSpec, NetworkSpec
 from meshfold.core.errors import DecodeError, EncodeError, WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.schema import Schema
+from meshfold.core.schema.codec import UNFIT, said
 from msgspec import structs
 
 __all__ = (
@@ -137,9 +138,22 @@ def value_from(plain: Any, schema: Schema[Any], port: str) -> Any:
     try:
         if schema.kind == "json":
             return schema.decode(schema_of(Any).encode(plain, port))
+        if schema.kind == "tensor" and isinstance(plain, list):
+            return _tensor_from(plain, schema, port)
         return schema.decode(plain) if schema.codec is not None and isinstance(plain, bytes) else plain
     except DecodeError as error:
         raise EncodeError(f"the value for {port} is {error}", route=port, schema=schema.name) from None
+
+
+def _tensor_from(plain: list[Any], schema: Schema[Any], port: str) -> Any:
+    """Return nested lists as a tensor. Axes of the length 1 may be left out at its front."""
+    codec: Any = schema.codec
+    try:
+        return codec.from_lists(plain)
+    except UNFIT as error:
+        raise EncodeError(
+            f"the value for {port} is no {schema.name}: {said(error)}", route=port, schema=schema.name
+        ) from None
 
 
 def write_network(spec: NetworkSpec, syntax: Syntax, schema_at: Callable[[str], Schema[Any]]) -> bytes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -15,10 +15,10 @@ __all__ = ("COMPONENTS", "INPUTS", "OUTPUTS", "Adapter", "Component")
 
 #: New names of ports, unless the template has a port of the old name.
 INPUTS: Final[dict[str, str]] = dict.fromkeys(
-    ("input", "data", "values", "collection", "stream", "signal", "trigger"), "in"
+    ("input", "data", "image", "values", "collection", "stream", "signal", "trigger"), "in"
 )
 OUTPUTS: Final = {"metadata": "info"} | dict.fromkeys(
-    ("output", "result", "stream", "signal", "trigger"), "out"
+    ("output", "result", "image", "stream", "signal", "trigger"), "out"
 )
 
 
@@ -39,6 +39,7 @@ class Component:
     :param defaults: parameters that make the template behave like the component
     :param differs: how the template still behaves differently
     :param fields: outputs that are now a field of another one, as `old:output.field`
+    :param translation: makes parameters of the settings, instead of the translation that the template has
     """
 
     template: str
@@ -47,6 +48,7 @@ class Component:
     defaults: Mapping[str, Any] = field(default_factory=dict[str, Any])
     differs: str = ""
     fields: str = ""
+    translation: Callable[[Settings], dict[str, Any]] | None = None
 
     def port(self, name: str) -> str:
         """Return the new name of a port."""
@@ -68,8 +70,8 @@ class Component:
         :raises WiringError: if a setting has the wrong type, or no equivalent
         """
         translated = {new: settings.get(old) for old, new in _pairs(self.settings).items()}
-        if self.template in TRANSLATIONS:
-            translated |= TRANSLATIONS[self.template](settings)
+        if translation := self.translation or TRANSLATIONS.get(self.template):
+            translated |= translation(settings)
         return {**self.defaults, **{name: value for name, value in translated.items() if value is not None}}
 
 

@@ -19,6 +19,7 @@ from meshfold.core.actors.names import unknown
 from meshfold.core.actors.ports import schema_of
 from meshfold.core.actors.reflow.components import COMPONENTS, INPUTS, OUTPUTS, Adapter, Component
 from meshfold.core.actors.reflow.export import Connection, End, Export, Process, untagged
+from meshfold.core.actors.reflow.library import IMPORTED, advice
 from meshfold.core.actors.reflow.settings import Settings, no_equivalent
 from meshfold.core.actors.spec import ActorSpec, ConnectionSpec, InitialSpec, NetworkSpec
 from meshfold.core.errors import EncodeError, SchemaMismatch, WiringError
@@ -136,7 +137,10 @@ class Importer:
         self._design.add(name, Use(source, ActorSpec(use=use, config=config), {}))
 
     def _template(self, name: str, old: str, settings: Settings, outputs: Container[str]) -> None:
-        component = COMPONENTS.get(old.removeprefix("tpl_")) if old.startswith("tpl_") else None
+        short = old.removeprefix("tpl_") if old.startswith("tpl_") else ""
+        component = COMPONENTS.get(short) or IMPORTED.get(short)
+        if component is None and advice(short):
+            raise WiringError(f"its ports and settings differ, so rebuild it with {advice(short)}", item=old)
         if component is None:
             raise no_equivalent("the component")
         config = component.parameters(settings)
@@ -296,7 +300,8 @@ class Importer:
         try:
             yield
         except (WiringError, SchemaMismatch, EncodeError) as error:
-            self._refused.append(f"{what:.200}: {error.what}")
+            install = f"; {error.fix}" if error.fix.startswith("install ") else ""
+            self._refused.append(f"{what:.200}: {error.what}{install}")
 
 
 def _plain(name: str) -> str:

@@ -7,7 +7,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from meshfold._native import detach, load_operator, redrive_operator, run_timers, save_operator, waiting_in
+from meshfold._native import (
+    detach,
+    load_operator,
+    notes,
+    redrive_operator,
+    run_timers,
+    save_operator,
+    waiting_in,
+)
 from meshfold.core.actors.actor import HOOKS, Native, NativeActor, Wiring, function_of
 from meshfold.core.actors.report import NetworkEvent, Reports, clear_stop
 from meshfold.core.actors.runtime.inbox import describe_inbox
@@ -27,7 +35,7 @@ if TYPE_CHECKING:
     from meshfold.core.actors.runtime.stream_ports import StreamPorts
     from meshfold.core.kernel.kernel import Kernel
 
-__all__ = ("Host", "InstalledActor", "Saved")
+__all__ = ("Host", "InstalledActor", "Saved", "installed_actors")
 
 #: The form of the state of all actors that have a `Step`.
 _INBOX: Final = "inbox"
@@ -334,6 +342,12 @@ class InstalledActor(Background):
         if self.worker is not None:
             self.worker.halt()
             self.worker.join(time.monotonic())
+
+
+def installed_actors(graph: Kernel) -> list[InstalledActor]:
+    """Return the actors of all networks that run in a graph."""
+    owners = (note.reader for note in notes(graph).values() if isinstance(note, Installed))
+    return [owner for owner in owners if isinstance(owner, InstalledActor)]
 
 
 def _worker_class(run: str) -> type[Worker]:

@@ -7,9 +7,10 @@ import { backlog, freshest, tail, useRoutes } from "../model.js";
 import { Card, Head, Table, age, badge, note, reasons, secrecy, waiting } from "../parts.js";
 
 const POINTS_MAX = 4000;
+const picture = (event) => event.picture && html`<img class="tensor" src=${event.picture} alt="A picture of the value" />`;
 const LATEST = [
   ["Key", (event) => event.key ?? "–"],
-  ["Value", (event) => html`<span class="name">${event.value}</span> ${event.taints.map((taint) => badge(taint))}`, "wide"],
+  ["Value", (event) => html`<span class="name">${event.value}</span> ${event.taints.map((taint) => badge(taint))}${picture(event)}`, "wide"],
   ["Time", (event) => html`<span title=${new Date(event.time_ms)}>${clock(event.time_ms)}</span>`, "number"],
   ["Causes", (event) => html`<a href=${href("why", event.id)}>Why?</a>`],
 ];

@@ -1,0 +1,3 @@
+"""The family `geometry`: vectors, rotations and frames of reference, on NumPy and SciPy."""
+
+__all__ = ()

@@ -1,0 +1,3 @@
+"""The family `inference`: models and their results, on ONNX Runtime."""
+
+__all__ = ()

@@ -1,0 +1,3 @@
+"""The family `video`: cameras and recordings, on PyAV."""
+
+__all__ = ()

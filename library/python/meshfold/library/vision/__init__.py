@@ -1,0 +1,3 @@
+"""The family `vision`: images, on OpenCV and Pillow."""
+
+__all__ = ()

@@ -1,0 +1,3 @@
+"""The family `web`: web services, on httpx."""
+
+__all__ = ()

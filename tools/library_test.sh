@@ -1,0 +1,19 @@
+#!/usr/bin/env bash
+# Test all families of the standard library, and its examples: tools/library_test.sh [ARGUMENTS OF PYTEST]
+# It installs Chromium, a Vulkan driver and recordings from Debian, which needs root, and an RTSP server with micromamba.
+# Two models come from the Hugging Face Hub.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+packages=(chromium mesa-vulkan-drivers pocketsphinx-testdata)
+if ! dpkg --status "${packages[@]}" >/dev/null 2>&1; then
+    apt-get update --quiet
+    apt-get install --quiet --yes --no-install-recommends "${packages[@]}"
+fi
+export PATH="$PATH:$PWD/target/mediamtx/bin"
+command -v mediamtx >/dev/null || micromamba create --quiet --yes --prefix "$PWD/target/mediamtx" --channel conda-forge mediamtx
+
+.venv/bin/pyright --pythonpath .venv/bin/python --project library/pyrightconfig.json
+MYPYPATH=library/tests/support:core/tests .venv/bin/python -m mypy library/tests_heavy
+.venv/bin/python tools/template_page.py --check-library
+.venv/bin/python -m pytest library/tests library/tests_heavy "$@"
