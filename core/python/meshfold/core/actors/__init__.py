@@ -23,7 +23,8 @@ from meshfold.core.actors.catalog import template, templates
 from meshfold.core.actors.effects import Effects
 from meshfold.core.actors.network import ActorOptions as ActorOptions
 from meshfold.core.actors.network import Network
-from meshfold.core.actors.ports import ByKey, In, Out, Var, by_key
+from meshfold.core.actors.ports import ByKey as ByKey
+from meshfold.core.actors.ports import In, Out, Var, by_key
 from meshfold.core.actors.report import NetworkEvent as NetworkEvent
 from meshfold.core.actors.spec import ActorInfo as ActorInfo
 from meshfold.core.actors.spec import ActorSpec as ActorSpec
@@ -42,7 +43,6 @@ from meshfold.core.model.failure_policy import Retry as Retry
 
 __all__ = (
     "Actor",
-    "ByKey",
     "ByteStream",
     "DeadLetter",
     "Effects",
