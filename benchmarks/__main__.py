@@ -7,7 +7,7 @@ import json
 import sys
 from collections.abc import Callable, Iterable
 
-from benchmarks import actors, durable, failover, growth, latency, local, operators, seal, wire
+from benchmarks import actors, durable, failover, fleet, growth, latency, local, operators, seal, wire
 from benchmarks.peers import with_peers
 from benchmarks.reference import Case, Result, run_cases, run_figures
 
@@ -41,6 +41,10 @@ def _actors(run: Run) -> None:
     run.results += run_figures(actors.ACTOR_FIGURES, quick=run.quick, runs=1)
 
 
+def _fleet(run: Run) -> None:
+    run.results += fleet.run_fleet(quick=run.quick)
+
+
 def _seal(run: Run) -> None:
     run.measure(seal.SEAL_CASES)
 
@@ -63,6 +67,7 @@ SUITES: dict[str, Callable[[Run], None]] = {
     "actors": _actors,
     "seal": _seal,
     "mesh": _mesh,
+    "fleet": _fleet,
     "durable": _durable,
 }
 

@@ -30,7 +30,9 @@ from meshfold.mesh import Node, sites
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING
+from meshfold.mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
+from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.transport.broker.server import find_server, guarded
 from meshfold.mesh.transport.connect import connect_within
@@ -63,15 +65,17 @@ async def meet(args: argparse.Namespace, step: str) -> None:
 
 async def create_links(args: argparse.Namespace, mesh: LocalMesh, others: list[str]) -> None:
     """Invite the sites with a later name, and join the others."""
-    assert mesh.context is not None
-    rules = sites.Rules(routes=(COUNTS.address,))
-    for other in others:
-        token = args.folder / "-".join(sorted((mesh.name, other)))
-        if mesh.name < other:
-            write_private(token, sites.invite(mesh.context, other, RELAY, rules).encode())
-        else:
-            await until(token.exists)
-            sites.join(mesh.context, token.read_text(), rules)
+    tables = (f'[links.{other}]\nrelay = "{RELAY}"\nsends = ["{COUNTS.text}"]\n' for other in others)
+    async with mesh.node("operator") as operator:
+        await operator.query(RULES_APPLY, RulesText("".join(tables)))
+        for other in others:
+            token = args.folder / "-".join(sorted((mesh.name, other)))
+            if mesh.name < other:
+                made = await operator.query(LINK_INVITE, InviteSites(other, mesh.name))
+                write_private(token, made.token.encode())
+            else:
+                await until(token.exists)
+                await operator.query(LINK_JOIN, JoinSite(token.read_text(), mesh.name))
 
 
 async def publish(args: argparse.Namespace, node: Node) -> None:
@@ -91,25 +95,26 @@ async def run_site(args: argparse.Namespace) -> None:
         await meet(args, step)
     async with contextlib.AsyncExitStack() as stack:
         mesh = stack.enter_context(LocalMesh(args.folder / f"s{args.site}", name=f"s{args.site}"))
+        await stack.enter_async_context(mesh.node("hub"))
         await create_links(args, mesh, others)
-        names = ("hub", "edge", "reader", *(f"link-{other}" for other in others))
-        _, edge, reader, *ends = [await stack.enter_async_context(mesh.node(name)) for name in names]
+        edge, reader, end = [
+            await stack.enter_async_context(mesh.node(name)) for name in ("edge", "reader", "link-1")
+        ]
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         got = dict[object, list[int]]()
 
         def note(event: Event[int]) -> None:
             got.setdefault(event.producer, []).append(event.value)
 
-        reader.graph.observe(COUNTS, note)
-        for end, other in zip(ends, others, strict=True):
-            stack.callback(tasks.create_task(end.run_link(other)).cancel)
-            reader.read(COUNTS, site=other)
+        reader.graph.observe(COUNTS.at_site("*"), note)
+        reader.read(COUNTS.at_site("*"))
+        stack.callback(tasks.create_task(end.run_links()).cancel)
         await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         await meet(args, "ready")
         await publish(args, edge)
         total = args.rate * args.seconds
-        folders = sites.LinkFolder.all(mesh.state_dir)
         await until(lambda: sum(map(len, got.values())) >= total * len(others))
+        folders = sites.LinkFolder.all(mesh.state_dir)
         await meet(args, "arrived")
         await until(lambda: all(sites.verify(folder).equal for folder in folders))
         links = [sites.status(folder) for folder in folders]

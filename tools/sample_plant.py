@@ -18,8 +18,11 @@ from meshfold.core import Schema, key, mean, route, value
 from meshfold.core.actors import Network, Stop, actor, template
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import GrantDenied, NotLeader
-from meshfold.mesh import Node, sites
+from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
+from meshfold.mesh.protocol.rules import RULES_APPLY, RULES_EXPORT, RulesText
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.transport.broker import find_server
 from meshfold.ops.console.listener import listen_on
@@ -91,16 +94,19 @@ async def link_office(stack: contextlib.AsyncExitStack, plant: LocalMesh, folder
     """Run a second site, which gets the rainfall."""
     office = stack.enter_context(LocalMesh(folder / "office", name="head-office"))
     await stack.enter_async_context(office.node("hub"))
-    assert plant.context is not None and office.context is not None
     relay = stack.enter_context(plain_server())
-    rules = sites.Rules(routes=(rain.address,), interval_s=1.0)
-    sites.join(
-        office.context, sites.invite(plant.context, office.name, relay, rules), sites.Rules(interval_s=1.0)
-    )
-    for here, there in ((plant, office), (office, plant)):
+    async with plant.node("operator") as inviting, office.node("operator") as joining:
+        table = f'[links.{office.name}]\nrelay = "{relay}"\nsends = ["{rain.text}"]\n'
+        await inviting.query(
+            RULES_APPLY, RulesText((await inviting.query(RULES_EXPORT, NOTHING)).text + table)
+        )
+        await joining.query(RULES_APPLY, RulesText(f"[links.{plant.name}]"))
+        made = await inviting.query(LINK_INVITE, InviteSites(office.name, plant.name))
+        await joining.query(LINK_JOIN, JoinSite(made.token, office.name))
+    for mesh in (plant, office):
         with mock.patch("socket.gethostname", return_value="gateway-2"):
-            end = await stack.enter_async_context(here.node(f"link-{there.name}"))
-        stack.push_async_callback(end_jobs, [asyncio.create_task(end.run_link(there.name))])
+            end = await stack.enter_async_context(mesh.node("link-1"))
+        stack.push_async_callback(end_jobs, [asyncio.create_task(end.run_links())])
 
 
 @contextlib.contextmanager

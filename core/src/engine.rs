@@ -71,7 +71,7 @@ pub use install::Uninstallable;
 pub use mail::Mail;
 pub use newest::{KEYS_BYTES_MAX, KEYS_MAX};
 pub use path::{Intake, Path};
-pub use placeholders::{has_placeholders, key_of};
+pub use placeholders::{has_placeholders, key_of, set_key, site_of};
 pub use remote::{Incoming, Receipt};
 pub use run::{RUN_MAX, RunInput};
 pub use sides::SideItem;

@@ -20,8 +20,8 @@ async def measure() -> None:
 
 async def report() -> None:
     async with Node.open("office") as node:
-        readings = node.graph.stream(fuel, overflow="block")
-        node.read(fuel, site="ship", name="report")
+        readings = node.graph.stream(fuel.at_site("ship"), overflow="block")
+        node.read(fuel.at_site("ship"), name="report")
         litres = [(await anext(readings)).value for _ in range(MINUTES)]
         print(f"the harbour has {len(litres)} readings: {sum(litres)} l")
 

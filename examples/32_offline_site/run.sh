@@ -9,15 +9,27 @@ at() { MESHFOLD_CONTEXT="$folder/$1/context.json" "${@:2}"; }
 python "$here/meshes.py" "$folder" &
 until [ -e "$folder/ready" ]; do kill -0 $!; sleep 0.1; done
 
-at harbour meshfold link invite ship --relay "nats://127.0.0.1:$port" --out "$folder/token" >/dev/null
-at ship meshfold link join --token-file "$folder/token" --route 'engine/>' --budget 20MB/day >/dev/null
-meshfold link run ship --context "$folder/harbour/context.json" >/dev/null &
-meshfold link run harbour --context "$folder/ship/context.json" >/dev/null &
+cat >"$folder/harbour.toml" <<RULES
+[links.ships]
+sites = ["ship*"]
+relay = "nats://127.0.0.1:$port"
+may_be_away = "2d"
+RULES
+cat >"$folder/ship.toml" <<RULES
+[links.harbour]
+sends = ["engine/>"]
+budget = "20MB/day"
+may_be_away = "2d"
+RULES
+for site in harbour ship; do at $site meshfold apply "$folder/$site.toml" >/dev/null; done
+at harbour meshfold link invite ships --out "$folder/token" >/dev/null
+at ship meshfold link join --token-file "$folder/token" >/dev/null
+for site in harbour ship; do meshfold link run --context "$folder/$site/context.json" 2>/dev/null & done
 
 # At sea there is no relay. The engine does not notice.
 at ship python "$here/fuel.py" measure
 until [[ $(at ship meshfold link ls) == *"1,380 backlog"* ]]; do sleep 1; done
-at ship meshfold link ls | grep engine/
+at ship meshfold link show harbour | grep engine/
 
 echo "the ship connects"
 nats-server -a 127.0.0.1 -p "$port" 2>/dev/null &

@@ -98,6 +98,10 @@ impl Event {
     pub(crate) fn route(&self, py: Python<'_>) -> Py<RouteBase> {
         self.route.clone_ref(py)
     }
+    #[getter]
+    fn site(&self) -> Option<&str> {
+        meshfold_core::engine::site_of(&self.route.get().text)
+    }
     /// The decoded value.
     ///
     /// :raises `PayloadGone`: if only the metadata of the event is here

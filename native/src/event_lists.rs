@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use meshfold_core::batch;
 use meshfold_core::engine::RUN_MAX;
+use meshfold_core::engine::{set_key, site_of};
 use meshfold_core::event::{Event as Inner, Tag};
 use meshfold_core::expr::Expr;
 use meshfold_core::operator::{Item, partition_of};
@@ -66,7 +67,7 @@ pub(crate) fn unpack_events(r: &Bound<'_, RouteBase>, mut data: &[u8]) -> PyResu
     Ok(events)
 }
 
-/// Decode a batch, and add taints to its events. If there is a `key`, it replaces theirs.
+/// Decode a batch, and add taints to its events. If there is a `key`, they get it as on a route with placeholders.
 #[pyfunction]
 #[pyo3(signature = (r, meta, payload, producer, incarnation, taints, key = None))]
 pub(crate) fn batch_events(
@@ -79,13 +80,14 @@ pub(crate) fn batch_events(
     key: Option<&str>,
 ) -> PyResult<Vec<Event>> {
     let key: Option<Arc<str>> = key.map(Arc::from);
+    let keeps_own = site_of(&r.get().text).is_some();
     let bits = taint_bits(r.py(), taints)?;
     let events = batch::decode(meta, payload, r.get().tag, producer, incarnation);
     let events = events.map_err(|_| invalid(r.py()))?.into_iter();
     let wrap = |mut event: Inner| {
         event.taints = meshfold_core::taint::join(event.taints, bits);
-        if key.is_some() {
-            event.extra_mut().key.clone_from(&key);
+        if let Some(key) = &key {
+            set_key(&mut event, Arc::clone(key), keeps_own);
         }
         Event::new(Arc::new(event), r.clone().unbind())
     };
@@ -110,6 +112,27 @@ pub(crate) fn slice_batch(
     }
     let part = events.into_iter().take(stop).skip(start);
     Ok(batch::encode(&part.map(Arc::new).collect::<Vec<_>>()))
+}
+
+/// Return the metadata section of a batch for another route. Its events keep their traces, and the beginning of their causes.
+#[pyfunction]
+pub(crate) fn move_batch(
+    py: Python<'_>,
+    meta: &[u8],
+    source: (Tag, Tag, Tag),
+    to: Tag,
+) -> PyResult<Vec<u8>> {
+    let (route, producer, incarnation) = source;
+    let events = batch::decode(meta, None, route, producer, incarnation);
+    let moved = |mut event: Inner| {
+        // The default trace follows from the causality.
+        let causality = event.causality.unwrap_or_else(|| event.id());
+        event.extra_mut().causality = Some(causality);
+        event.route = to;
+        Arc::new(event)
+    };
+    let events = events.map_err(|_| invalid(py))?.into_iter();
+    Ok(batch::encode_meta(&events.map(moved).collect::<Vec<_>>()))
 }
 
 /// Deliver events of other producers on their route. Return how many were refused because of their taints.

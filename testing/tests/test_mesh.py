@@ -21,13 +21,14 @@ async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:
     node.share(COUNTS, contract="at_least_once", keep="forever")
 
 
-async def reader(mesh: SimulatedMesh, **options: str) -> list[int]:
+async def reader(mesh: SimulatedMesh, site: str | None = None, **options: str) -> list[int]:
     """Start the node `reader`, and return the values that it gets."""
     values = list[int]()
 
     async def reader_app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.graph.observe(COUNTS, lambda event: values.append(event.value))
-        node.read(COUNTS, **options)  # type: ignore[arg-type]
+        counts = COUNTS if site is None else COUNTS.at_site(site)
+        node.graph.observe(counts, lambda event: values.append(event.value))
+        node.read(counts, **options)  # type: ignore[arg-type]
 
     await mesh.start(reader_app)
     return values

@@ -1,10 +1,12 @@
 //! Routes with placeholders, such as `{vehicle}/gps/position`. They get the events of all routes that they match.
 //!
-//! Such an event keeps its id, so it names the route on which it was published. Only its key is replaced.
+//! Such an event keeps its id, so it names the route on which it was published. Only its key is replaced. On a
+//! route of other sites, such as `engine/fuel/used@{site}`, its own key stays behind the new one.
 
 use std::sync::Arc;
 
 use super::{Engine, Kind};
+use crate::batch::TEXT_BYTES_MAX;
 use crate::event::Event;
 
 /// The label of the edge from a route to one with placeholders.
@@ -21,11 +23,45 @@ impl Engine {
     }
 
     /// Let an event arrive on a route with placeholders.
-    pub(super) fn arrive_with_key(&mut self, sink: usize, event: &Event, key: Arc<str>) {
+    pub(super) fn arrive_with_key(
+        &mut self,
+        sink: usize,
+        event: &Event,
+        key: Arc<str>,
+        keeps_own: bool,
+    ) {
         let mut keyed = event.clone();
-        keyed.extra_mut().key = Some(key);
+        set_key(&mut keyed, key, keeps_own);
         self.hand_out(sink, &Arc::new(keyed));
     }
+}
+
+/// Give an event the key that `key_of` has returned. With `keeps_own`, a key that it has follows behind a `/`,
+/// unless it begins like that already.
+pub fn set_key(event: &mut Event, key: Arc<str>, keeps_own: bool) {
+    let key = match event.key.as_deref() {
+        // A task keys its events before they enter its graph.
+        Some(own) if keeps_own && begins_with(own, &key) => return,
+        Some(own) if keeps_own => {
+            let mut joined = format!("{key}/{own}");
+            while joined.len() > TEXT_BYTES_MAX {
+                joined.pop();
+            }
+            joined.into()
+        }
+        _ => key,
+    };
+    event.extra_mut().key = Some(key);
+}
+
+fn begins_with(own: &str, key: &str) -> bool {
+    own.strip_prefix(key)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Return the name of the site in the text of a route. None for a route of this site.
+pub fn site_of(text: &str) -> Option<&str> {
+    text.split_once('@').map(|(_, site)| site)
 }
 
 /// Whether the text of a route has a placeholder.
@@ -36,8 +72,9 @@ pub fn has_placeholders(text: &str) -> bool {
 /// Return the key of a route's events: the parts that the placeholders stand for, joined by `/`. None if the route does
 /// not match.
 pub fn key_of(pattern: &str, route: &str) -> Option<String> {
-    let separators = ['/', '.'];
-    if has_placeholders(route) || pattern.contains('/') != route.contains('/') {
+    let separators = ['/', '.', '@'];
+    let form = |text: &str| (text.contains('/'), site_of(text).is_some());
+    if has_placeholders(route) || form(pattern) != form(route) {
         return None;
     }
     let mut values = Vec::new();

@@ -350,7 +350,8 @@ impl Engine {
     pub(super) fn forward(&mut self, edge: u32, to: (usize, bool), event: &Event) {
         if self.may_forward(edge, to, event.id(), event.taints) {
             if let Some(key) = self.edges[&edge].key.clone() {
-                return self.arrive_with_key(to.0, event, key);
+                let keeps_own = super::site_of(&self.edges[&edge].name).is_some();
+                return self.arrive_with_key(to.0, event, key, keeps_own);
             }
             let (item, name) = (
                 Item::enter(event, Value::None, 0),

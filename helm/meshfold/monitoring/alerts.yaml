@@ -85,3 +85,22 @@ groups:
         annotations:
           summary: "{{ $labels.node }} loses spans ({{ $labels.result }})"
           description: The receiver of traces is slow or down, or the node samples more spans than it can export.
+      - alert: MeshfoldSiteAway
+        expr: meshfold_link_overdue_seconds > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "nothing has come from the site {{ $labels.site }} for longer than the rules allow"
+          description: Its events wait. Check that site and its line.
+      - alert: MeshfoldLinkBlocked
+        expr: meshfold_link_state{state=~"blocked|stopped|behind"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the link to {{ $labels.site }} is {{ $labels.state }}"
+          description: "`meshfold link ls` says why, also if the cause is at the other site."
+      - alert: MeshfoldLinkLosesEvents
+        expr: increase(meshfold_link_missed_events_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "the link to {{ $labels.site }} has given up events"
+          description: They waited longer than `keep`, or the store removed them before they were sent.

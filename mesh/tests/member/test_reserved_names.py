@@ -30,8 +30,7 @@ async def test_only_a_rule_that_says_so_gives_all_work(simulated_mesh: Simulated
     mesh = simulated_mesh
     refused = await mesh.command("invite work", check=False)
     assert "cannot be named" in refused.err
-    for name in ("operator", "link-oslo"):
-        assert "belongs to the mesh" in (await mesh.command(f"invite {name}", check=False)).err
+    assert "belongs to the mesh" in (await mesh.command("invite operator", check=False)).err
     plain = await mesh.start("plain")
     with pytest.raises(GrantDenied):
         await plain.election(TASK.election).campaign()

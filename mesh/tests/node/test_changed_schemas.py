@@ -229,8 +229,8 @@ async def test_a_reader_at_another_site_converts_events(simulated_mesh: Simulate
     await simulated_mesh.link(centre, routes=["shop/>"])
     await store(shop, orders(Schema.of(Noted)), [Noted(1)])
     billing = await centre.start("billing")
-    got = collect(billing, orders(CENTS))
-    billing.read(orders(CENTS), site=simulated_mesh.name, since="first")
+    got = collect(billing, orders(CENTS).at_site(simulated_mesh.name))
+    billing.read(orders(CENTS).at_site(simulated_mesh.name), since="first")
     assert await simulated_mesh.until(lambda: got) == [Order(1)]
 
 

@@ -30,7 +30,7 @@ def declared() -> list[Call[Any, Any]]:
 
 CALLS = declared()
 #: Only the end of a link answers these.
-OF_LINKS = {"site_why"}
+OF_LINKS = {"site_why", "site_write", "site_payload", "link_show"}
 
 
 def structs_in(info: object, seen: set[type]) -> Iterator[inspect.StructType]:

@@ -183,7 +183,7 @@ async def test_the_owner_has_its_part_of_the_time_that_is_left_when_it_is_found(
         monkeypatch.setattr(WriteServer, "take", noting)
         await edge.share(LAMP.request).close()
         # Until a heartbeat says that it is closed, and while it is, the writer goes on to look for an owner.
-        await until(lambda: parts_of(panel).write_client._owners(LAMP.request) == [])
+        await until(lambda: parts_of(panel).clients.writes._owners(LAMP.request) == [])
         begun_s = time.monotonic()
         request = asyncio.ensure_future(panel.request(LAMP.request, 0.5, timeout=WAIT_S))
         await asyncio.sleep(0)
@@ -329,7 +329,7 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
         for owner in owners:
             await owner.share(shared).ready(WAIT_S)
         await allow(mesh, operator, "hub", shared.address)
-        await until(lambda: len(parts_of(hub).write_client._owners(shared)) == 2)
+        await until(lambda: len(parts_of(hub).clients.writes._owners(shared)) == 2)
         await until(
             lambda: (
                 parts_of(hub)

@@ -12,7 +12,7 @@ from meshfold.testing import SimulatedMesh
 from storing import COUNTS, collect, store, values
 
 PICTURES = route("edge", "gate", "picture", schema=Schema.bytes())
-SMALL = "--keep-bytes 1MiB"
+SMALL = 'keep_bytes = "1MiB"'
 
 
 async def linked(mesh: SimulatedMesh, options: str = "") -> SimulatedMesh:
@@ -21,10 +21,6 @@ async def linked(mesh: SimulatedMesh, options: str = "") -> SimulatedMesh:
     await mesh.link(centre, routes=["edge/>"], options=options)
     await mesh.advance(10)
     return centre
-
-
-def end_of(mesh: SimulatedMesh) -> str:
-    return "link-centre"
 
 
 async def run_producer(mesh: SimulatedMesh, items: Iterable[Any], keep: str, r: Route[Any] = COUNTS) -> None:
@@ -41,7 +37,8 @@ async def verdict_of(mesh: SimulatedMesh) -> tuple[int, str, int, int]:
 
 
 async def row_of(mesh: SimulatedMesh) -> Any:
-    ((row,),) = (link["routes"] for link in (await mesh.command("link ls --json")).json["links"])
+    other = "local" if mesh.name == "centre" else "centre"
+    (row,) = (await mesh.command(f"link show {other} --json")).json["routes"]
     return row
 
 
@@ -58,12 +55,12 @@ async def test_whole_runs_that_expire_before_the_link_sees_them_are_counted_at_b
         await run_producer(mesh, range(before), "1m")
         await mesh.advance(10)
         assert await verdict_of(mesh) == await verdict_of(centre) == (0, "equal", before, before)
-    await mesh.stop(end_of(mesh))
+    await mesh.stop("link-1")
     assert (await mesh.command("link verify", check=False)).code == 1
     await run_producer(mesh, range(3), "1m")
     await mesh.advance(120)
     await run_producer(mesh, range(after), "1m")
-    await mesh.restart(end_of(mesh))
+    await mesh.restart("link-1")
     await mesh.advance(20)
     expected = (1, "gaps", before + 3 + after, before + after)
     assert await verdict_of(mesh) == await verdict_of(centre) == expected
@@ -78,11 +75,11 @@ async def test_events_that_expire_within_a_run_are_counted_once(simulated_mesh: 
     bridge = edge.share(COUNTS, contract="at_least_once", keep="1m")
     await store(edge, bridge, [1])
     await bridge.reached("replicated", 30)
-    await mesh.stop(end_of(mesh))
+    await mesh.stop("link-1")
     await store(edge, bridge, [2, 3])
     await mesh.advance(120)
     await store(edge, bridge, [4])
-    await mesh.restart(end_of(mesh))
+    await mesh.restart("link-1")
     await mesh.advance(20)
     assert await verdict_of(mesh) == await verdict_of(centre) == (1, "gaps", 4, 2)
 
@@ -132,8 +129,8 @@ async def test_a_backlog_of_small_events_that_fits_the_journal_fits_the_mirror(
     await bridge.reached("replicated", 60)
     await mesh.advance(10)
     reader = await centre.start("reader")
-    events = collect(reader)
-    reader.read(COUNTS, site=mesh.name, since="first")
+    events = collect(reader, COUNTS.at_site(mesh.name))
+    reader.read(COUNTS.at_site(mesh.name), since="first")
     await mesh.until(lambda: values(events) == list(range(720)))
 
 
@@ -148,8 +145,8 @@ async def test_both_ends_show_the_shorter_time_that_the_space_allows(simulated_m
         await mesh.advance(3)
     await mesh.advance(60)
     reader = await centre.start("reader")
-    events = collect(reader, PICTURES)
-    reader.read(PICTURES, site=mesh.name, since="first")
+    events = collect(reader, PICTURES.at_site(mesh.name))
+    reader.read(PICTURES.at_site(mesh.name), since="first")
     await mesh.advance(5)
     assert 0 < len(events) < 30
     for site in (mesh, centre):

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from linking import RULES, arrivals, end, folder_of, pair, site
+from linking import RULES, arrivals, end, folder_of, pair, table_of
 from meshfold.core.errors import GrantDenied, KeyMissing, MeshfoldError, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node, sites
@@ -20,12 +20,15 @@ from meshfold.mesh.protocol.lineage import SITE_WHY, WHY, AskWhy, unknown_event
 from meshfold.mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
 from meshfold.mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
+from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.protocol.store import DURABLE_CHECK, CheckStream
-from meshfold.mesh.sites import link as link_module
-from meshfold.mesh.sites.messages import Ask
+from meshfold.mesh.sites import door
+from meshfold.mesh.sites.exchange import Question
+from meshfold.mesh.sites.link import SiteLink
 from meshfold.mesh.sites.queries import SiteQueries
 from meshfold.security import Capability
+from msgspec.structs import replace
 from node_parts import parts_of
 from storing import COUNTS, READING, collect, eventually, grant, store, values
 from waiting import WAIT_S
@@ -33,6 +36,7 @@ from waiting import WAIT_S
 pytestmark = pytest.mark.slow
 
 SECRET = 918_273_645
+FROM_OSLO = COUNTS.at_site("oslo")
 MIRROR = mirror_of(COUNTS.addr, "oslo")
 
 
@@ -40,8 +44,8 @@ async def learned(spy: Node, event: str) -> set[str]:
     """Return the queries with which a node learns anything about an event from the node `edge`."""
     revealing = set[str]()
     queries: list[tuple[str, Call[Any, Any], object, str]] = [
-        ("latest", LATEST, AskLatest(COUNTS.text), event),
-        ("replay", GRAPH, AskGraph("replay", {"route": COUNTS.text}), event),
+        ("latest", LATEST, AskLatest(FROM_OSLO.text), event),
+        ("replay", GRAPH, AskGraph("replay", {"route": FROM_OSLO.text}), event),
         ("flow", ROWS, AskRows(("flow",), values=True), str(SECRET)),
         ("why", WHY, AskWhy(event), "edge@oslo"),
     ]
@@ -63,21 +67,18 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
     async with (
         pair(tmp_path, relay) as (oslo, bergen),
         oslo.node("edge") as edge,
-        end(oslo, bergen) as sending,
-        end(bergen, oslo) as receiving,
+        end(oslo) as sending,
+        end(bergen),
         bergen.node("edge") as reader,
         bergen.node("operator") as operator,
     ):
-        events = collect(reader)
+        events = collect(reader, FROM_OSLO)
         shared = edge.share(COUNTS, contract="at_least_once")
         await reader.share(COUNTS).ready(WAIT_S)
-        reader.read(COUNTS, site="oslo")
+        reader.read(FROM_OSLO)
         await store(edge, shared, [SECRET])
         await eventually(lambda: events)
         assert await learned(operator, events[0].id) == {"latest", "replay", "flow", "why"}
-        # An end that is not blind sees metadata, and no payload.
-        assert await learned(receiving, events[0].id) == {"why"}
-        assert await learned(sending, events[0].id) == set()
         with pytest.raises(KeyMissing):
             parts_of(sending).sealing.keyring.key_for("d", COUNTS.addr)
         bergen.grant("outsider", Capability(READING | Action.REPLAY_READ, COUNTS.address))
@@ -88,8 +89,8 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
 
         granted = await grant(bergen, operator, "outsider", READING, MIRROR)
         async with bergen.node("outsider") as spy:
-            got = collect(spy)
-            bridge = spy.read(COUNTS, site="oslo")
+            got = collect(spy, FROM_OSLO)
+            bridge = spy.read(FROM_OSLO)
             await eventually(lambda: got)
             await operator.query(GRANT_REVOKE, RevokeGrant(granted.hash.hex()), node="hub", timeout=WAIT_S)
             await eventually(lambda: bridge.state != "ready")
@@ -97,58 +98,61 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
             await eventually(lambda: len(events) == 2)
             assert values(got) == [SECRET]
 
-        parts = parts_of(receiving)
-        (owning,) = (
-            grant for grant in parts.me.grants.values() if grant.capabilities[0].actions is Action.OWN
-        )
-        await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
-        await eventually(
-            lambda: not parts.trust.book.decide(parts.me.identity.tag, Action.OWN, MIRROR.addr).allowed
-        )
+        await operator.query(RULES_APPLY, RulesText("[links.oslo]\n" + table_of(replace(RULES, accept=()))))
+        await eventually(lambda: not folder_of(bergen, oslo).read().rules.accept)
         await store(edge, shared, [3])
-        await eventually(lambda: sites.status(folder_of(bergen, oslo)).routes[0].refused)
+        await eventually(lambda: sites.status(folder_of(bergen, oslo)).routes[0].backlog)
         (row,) = sites.status(folder_of(bergen, oslo)).routes
-        assert (row.delivered, row.backlog) == (2, 1)
+        assert (row.delivered, row.backlog, bool(row.refused)) == (2, 1, True)
 
 
 async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_third(
     tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made = dict[str, SiteQueries]()
+    made = dict[str, SiteLink]()
     lies = list[bytes]()
-    answer = SiteQueries._answer
+    serve = SiteQueries.serve
+    answer = SiteQueries._answer_why
 
-    async def lie(queries: SiteQueries, ask: Ask) -> bytes:
-        made[queries._site] = queries
-        return lies[-1] if lies else await answer(queries, ask)
+    def note_and_serve(queries: SiteQueries, link: SiteLink) -> None:
+        made[link.name] = link
+        serve(queries, link)
 
-    monkeypatch.setattr(SiteQueries, "_answer", lie)
+    async def lie(queries: SiteQueries, link: SiteLink, asked: AskWhy, left_s: float) -> bytes:
+        return lies[-1] if lies else await answer(queries, link, asked, left_s)
+
+    async def ask(kind: str, request: object) -> None:
+        with contextlib.suppress(MeshfoldError):
+            await made["oslo"].exchange.ask(Question(kind, object, object), request, WAIT_S)
+
+    monkeypatch.setattr(SiteQueries, "serve", note_and_serve)
+    monkeypatch.setattr(SiteQueries, "_answer_why", lie)
     async with (
         pair(tmp_path, relay) as (oslo, bergen),
         oslo.node("edge") as edge,
-        end(oslo, bergen),
-        end(bergen, oslo),
+        end(oslo),
+        end(bergen),
         asyncio.timeout(2 * WAIT_S),
     ):
         await store(edge, shared := edge.share(COUNTS, contract="at_least_once"), [1])
         (event,) = await arrivals(bergen, 1)
         subjects = ("", "\0ü", "f" * 512, "a" * len(event.id), "7" * len(event.id))
-        await asyncio.gather(
-            *(made["oslo"].ask(command, one) for command in ("why", "trace", "event") for one in subjects)
-        )
+        kinds = ("why", "trace", "call", "write", "payload", "revoked", "unknown")
+        requests = [7, *({field: one} for field in ("event", "trace", "statement") for one in subjects)]
+        await asyncio.gather(*(ask(kind, request) for kind in kinds for request in requests))
         tree = msgspec.to_builtins(unknown_event(event.id, "edge@bodo", COUNTS.text))
         for wrong in (
             b"[" * 100_000,
             b"\xff",
-            *(json.dumps(tree | {"route": one}).encode() for one in ("..", 7, "link-bodo/edge/counts")),
+            *(json.dumps(tree | {"route": one}).encode() for one in ("..", 7, "edge/line/counts@bodo")),
         ):
             lies.append(wrong)
             with contextlib.suppress(MeshfoldError):
-                assert not (await edge.query(SITE_WHY, AskWhy(event=event.id), node="link-bergen")).route
+                assert not (await edge.query(SITE_WHY, AskWhy(event=event.id), node="link-1")).route
         lies.append(json.dumps(tree).encode())
         cause = unknown_event(event.id)
         while not cause.route:
-            cause = await edge.query(SITE_WHY, AskWhy(event=event.id), node="link-bergen", timeout=WAIT_S)
+            cause = await edge.query(SITE_WHY, AskWhy(event=event.id), node="link-1", timeout=WAIT_S)
         assert cause.node == "edge@bodo@bergen"
         await store(edge, shared, [2])
         await shared.reached("replicated", WAIT_S)
@@ -158,7 +162,7 @@ async def test_nothing_that_a_relay_says_about_itself_ends_a_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
-    monkeypatch.setattr(link_module, "RETRY_S", 0.05)
+    monkeypatch.setattr(door, "RETRY_S", 0.05)
     usual = {"server_id": "x", "version": "2.14.3", "headers": True, "max_payload": 1000}
     changes: list[dict[str, Any]] = [{"version": 7}, {"connect_urls": 7}, {"max_payload": "x"}, {}]
     infos = [b"\xff", b"7", b"[]", b"x" * 100_000, *(json.dumps(usual | one).encode() for one in changes)]
@@ -169,11 +173,9 @@ async def test_nothing_that_a_relay_says_about_itself_ends_a_link(
             async for line in reader:
                 writer.write(b"PONG\r\n" if line == b"PING\r\n" else b"")
 
-    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server, site(tmp_path, "oslo") as oslo:
-        assert oslo.context is not None
-        sites.invite(oslo.context, "bergen", f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}", RULES)
-        async with oslo.node("link-bergen") as node, asyncio.TaskGroup() as tasks:
-            running = tasks.create_task(node.run_link("bergen"))
-            folder = sites.LinkFolder(oslo.state_dir, "bergen")
-            await eventually(lambda: len(infos) == 1 and "max_payload" in str(sites.status(folder)))
-            running.cancel()
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        url = f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with pair(tmp_path, url) as (oslo, bergen), end(oslo):
+            await eventually(
+                lambda: len(infos) == 1 and "max_payload" in str(sites.status(folder_of(oslo, bergen)))
+            )

@@ -18,24 +18,22 @@ from linking import (
     RULES,
     arrivals,
     broker_client,
-    command,
     connect,
-    document,
+    declare,
     end,
     folder_of,
     forge,
     pair,
     relay_server,
     site,
+    table_of,
 )
 from meshfold.core.ports import Message
-from meshfold.mesh import sites
-from meshfold.mesh.member.enrolment.link_grants import carries, is_link_grant
-from meshfold.mesh.member.enrolment.local_enrolment import GRANT_MS
+from meshfold.mesh import Node, sites
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold.mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
+from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold.mesh.protocol.store import Checked
-from meshfold.mesh.sites import invitation
 from meshfold.mesh.sites.importer import LaneImporter
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.relay_connection import SUBJECTS_DENIED
@@ -48,6 +46,7 @@ from storing import BLOBS, COUNTS, collect, eventually, restart_server, store, v
 from waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
+FROM_OSLO = COUNTS.at_site("oslo")
 
 
 def free_addresses(count: int) -> list[str]:
@@ -82,14 +81,9 @@ async def test_a_link_works_through_a_leaf_node_and_a_gateway(
             site(tmp_path, "bergen") as bergen,
             oslo.node("edge") as edge,
         ):
-            assert oslo.context is not None and bergen.context is not None
-            sites.join(
-                bergen.context,
-                sites.invite(oslo.context, "bergen", urls["west"], RULES),
-                RULES,
-                relay=urls["leaf"],
-            )
-            async with end(oslo, bergen), end(bergen, oslo):
+            await connect(oslo, bergen, urls["west"])
+            await declare(bergen, "oslo", table_of(RULES, relay=urls["leaf"]))
+            async with end(oslo), end(bergen):
                 await store(edge, shared := edge.share(COUNTS, contract="at_least_once"), [1])
                 await shared.reached("replicated", WAIT_S)
                 assert values(await arrivals(bergen, 1)) == [1]
@@ -107,10 +101,11 @@ async def test_a_direct_link_needs_no_relay_and_its_readers_count_what_a_site_mi
     ):
         shared = edge.share(COUNTS, contract="at_least_once")
         folder = folder_of(oslo, bergen)
-        events = collect(reader)
-        bridge = reader.read(COUNTS, site="oslo")
-        async with end(oslo, bergen):
-            async with end(bergen, oslo, address):
+        await declare(bergen, "oslo", table_of(RULES, listen=address))
+        events = collect(reader, FROM_OSLO)
+        bridge = reader.read(FROM_OSLO)
+        async with end(oslo):
+            async with end(bergen):
                 await store(edge, shared, [1])
                 await shared.reached("replicated", WAIT_S)
             await store(edge, shared, [2, 3])
@@ -118,7 +113,7 @@ async def test_a_direct_link_needs_no_relay_and_its_readers_count_what_a_site_mi
         with open_journal(folder.journal) as journal:
             journal.prune(journal.outgoing[COUNTS.address], 2**60, RULES.keep_bytes)
             journal.commit()
-        async with end(oslo, bergen), end(bergen, oslo, address):
+        async with end(oslo), end(bergen):
             await store(edge, shared, [4])
             await eventually(lambda: values(events) == [1, 4])
         assert bridge.counters["dropped"] == {"site_expired": 2}
@@ -133,7 +128,7 @@ async def test_an_end_says_what_its_login_at_the_relay_lacks(
     wrong = ("other.>",)
 
     async def reports(login: Login | None, problem: str) -> None:
-        async with end(oslo, bergen, login=login):
+        async with end(oslo, login=login):
             await eventually(
                 lambda: problem in sites.status(folder_of(oslo, bergen)).problems.get("relay", "")
             )
@@ -144,7 +139,7 @@ async def test_an_end_says_what_its_login_at_the_relay_lacks(
             await reports(None, "MESHFOLD_RELAY_CREDS")
             await reports(relay.login("end", Permissions(pub=right, sub=wrong)), SUBJECTS_DENIED)
             login = relay.login("end", Permissions(pub=right, sub=right))
-            async with end(oslo, bergen, login=login), end(bergen, oslo, login=login):
+            async with end(oslo, login=login), end(bergen, login=login):
                 await eventually(lambda: sites.status(folder_of(oslo, bergen)).state == "current")
     finally:
         relay.stop()
@@ -158,55 +153,25 @@ async def test_an_end_runs_on_a_joined_node_and_every_voter_opens_its_vouchers(
         site(tmp_path, "bergen") as bergen,
         asyncio.TaskGroup() as tasks,
     ):
-        await plant.join("link-bergen", "edge")
-        context = plant.context("link-bergen")
+        await plant.join("link-1", "edge")
         edge = plant.nodes["edge"]
-        assert bergen.context is not None
-        folder = sites.join(bergen.context, sites.invite(context, "bergen", relay, RULES, name="oslo"), RULES)
-        async with bergen.node("link-oslo") as theirs, bergen.node("edge") as producer:
-            ends = [
-                tasks.create_task(end.run_link(site))
-                for end, site in ((plant.nodes["link-bergen"], "bergen"), (theirs, "oslo"))
-            ]
-            words = "grant", "bergen", folder.read().invitation, "--route"
-            await eventually(
-                lambda: " ".join(words) in str(sites.status(sites.LinkFolder(context.state_dir, "bergen")))
-            )
-            assert (await document(await command(plant.context("hub").save(), *words, "edge/line/>")))[
-                "grants"
-            ]
+        await declare(bergen, "oslo", table_of(RULES))
+        async with Node("operator", plant.context("hub")) as inviting, bergen.node("operator") as joining:
+            await inviting.query(RULES_APPLY, RulesText("[links.bergen]\n" + table_of(RULES, relay=relay)))
+            made = await inviting.query(LINK_INVITE, InviteSites("bergen", "oslo"))
+            await joining.query(LINK_JOIN, JoinSite(made.token, "bergen"))
+        async with bergen.node("link-1") as theirs, bergen.node("edge") as producer:
+            ends = [tasks.create_task(end.run_links()) for end in (plant.nodes["link-1"], theirs)]
             await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
             assert values(await arrivals(bergen, 1)) == [1]
             await plant.stop("hub")
             await store(producer, producer.share(COUNTS, contract="at_least_once"), [2])
-            events = collect(edge)
-            edge.read(COUNTS, site="bergen")
+            events = collect(edge, COUNTS.at_site("bergen"))
+            edge.read(COUNTS.at_site("bergen"))
             await eventually(lambda: values(events) == [2])
             for task in ends:
                 task.cancel()
             await asyncio.wait(ends)
-
-
-async def test_the_grant_of_a_link_is_renewed_and_revoked_with_its_renewal(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
-    monkeypatch.setattr(invitation, "IDENTITY_MS", GRANT_MS // 10)
-    async with site(tmp_path, "oslo") as oslo:
-        assert oslo.context is not None
-        sites.invite(oslo.context, "bergen", "nats://127.0.0.1:1", RULES)
-        async with oslo.node("link-bergen") as link, oslo.node("operator") as operator:
-            book = parts_of(link).trust.book
-            tag = bytes.fromhex(link.id)
-            await eventually(lambda: sum(map(is_link_grant, book.grants_of(tag))) == 2)
-            first, renewed = sorted(
-                filter(is_link_grant, book.grants_of(tag)), key=lambda one: one.not_after_ms
-            )
-            assert renewed.not_after_ms - first.not_after_ms > GRANT_MS // 2
-            await operator.query(GRANT_REVOKE, RevokeGrant(first.hash.hex()), node="hub", timeout=WAIT_S)
-            await eventually(lambda: not carries(book.grants_of(tag), COUNTS.address))
-        async with oslo.node("link-bergen") as link:
-            assert not carries(parts_of(link).trust.book.grants_of(tag), COUNTS.address)
 
 
 async def damage(broker: NatsTransport, how: str) -> None:
@@ -269,8 +234,8 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
     async with (
         pair(tmp_path, relay) as (oslo, bergen),
         oslo.node("edge") as edge,
-        end(oslo, bergen),
-        end(bergen, oslo),
+        end(oslo),
+        end(bergen),
     ):
         broker = await broker_client(bergen)
         try:
@@ -297,7 +262,6 @@ async def test_entries_that_are_lost_before_a_voter_has_counted_them_are_stored_
         contextlib.AsyncExitStack() as stack,
     ):
         bergen = stack.enter_context(LocalMesh(tmp_path / "bergen", name="bergen"))
-        connect(oslo, bergen, relay)
         shared = edge.share(COUNTS, contract="at_least_once")
         backup = tmp_path / "backup"
 
@@ -311,7 +275,8 @@ async def test_entries_that_are_lost_before_a_voter_has_counted_them_are_stored_
 
         voter = await stack.enter_async_context(contextlib.AsyncExitStack())
         await voter.enter_async_context(bergen.node("hub"))
-        async with end(oslo, bergen), end(bergen, oslo):
+        await connect(oslo, bergen, relay)
+        async with end(oslo), end(bergen):
             await store(edge, shared, [1])
             await arrivals(bergen, 1)
             await voter.aclose()
@@ -319,7 +284,7 @@ async def test_entries_that_are_lost_before_a_voter_has_counted_them_are_stored_
             await store(edge, shared, [2])
             await eventually(lambda: stored() == 2)
         restart_server(bergen, restore)
-        async with bergen.node("hub"), end(bergen, oslo):
+        async with bergen.node("hub"), end(bergen):
             assert values(await arrivals(bergen, 2)) == [1, 2]
 
 
@@ -343,10 +308,13 @@ async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attemp
         edges, readers = [
             [await stack.enter_async_context(one.node(name)) for one in meshes] for name in ("edge", "reader")
         ]
-        sent, got = ([collect(node, BLOBS) for node in nodes] for nodes in (edges, readers[::-1]))
+        sent = [collect(node, BLOBS) for node in edges]
+        got = [
+            collect(node, BLOBS.at_site(mesh.name)) for node, mesh in zip(readers[::-1], meshes, strict=True)
+        ]
         for reader, (mesh, other) in zip(readers, (meshes, meshes[::-1]), strict=True):
-            await stack.enter_async_context(end(mesh, other))
-            reader.read(BLOBS, site=other.name)
+            await stack.enter_async_context(end(mesh))
+            reader.read(BLOBS.at_site(other.name))
         for attack in (True,) * 5 + (False,):
             for edge in edges:
                 await store(
@@ -367,7 +335,7 @@ async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attemp
                 await clients[number % 3].publish(target.subject, data, headers=target.headers)
                 await asyncio.sleep(0)
         for published, arrived in zip(sent, got, strict=True):
-            for field in ("id", "value", "time", "key"):
+            for field in ("producer", "incarnation", "seq", "value", "time", "key"):
                 assert [getattr(one, field) for one in arrived] == [getattr(one, field) for one in published]
         assert all(parts_of(reader).records.refusals.rejected for reader in readers)
         assert sites.status(folder_of(*meshes)).rejected

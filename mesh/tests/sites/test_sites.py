@@ -17,16 +17,16 @@ from linking import (
     arrivals,
     command,
     connect,
+    declare,
     document,
     end,
     folder_of,
-    meet,
     pair,
     site,
+    table_of,
 )
-from meshfold.core import Address, Graph, Schema, route
+from meshfold.core import Address, Graph, Schema, event_id, route
 from meshfold.core.errors import (
-    ConfigError,
     FrameRejected,
     GrantDenied,
     KeyMissing,
@@ -38,31 +38,30 @@ from meshfold.core.model.registry import Action, Taint
 from meshfold.mesh import Node, sites
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment.link_grants import carries
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold.mesh.protocol.links import LINK_SHOW, AskSite
 from meshfold.mesh.protocol.node_queries import AUDIT, GRAPH, AskAudit, AskGraph
-from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.protocol.traces import AskTrace, Span
 from meshfold.mesh.protocol.vouchers import OpenVoucher, Vouch
-from meshfold.mesh.sites import LinkFolder, Rules
+from meshfold.mesh.sites import Rules
 from meshfold.mesh.sites.collector import Collector
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.merge_rules import Written, merge
 from meshfold.mesh.sites.messages import Parcel, encode
 from meshfold.mesh.sites.mirror import wrap
-from meshfold.mesh.sites.vouchers import Vouchers
 from meshfold.mesh.store import Retention
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.store.vouchers import Vouchers
 from meshfold.mesh.store.writer import CONFIRM_S
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.ops.lookup.traces import find_spans
-from meshfold.security.recipient import Recipient
+from msgspec.structs import replace
 from node_parts import parts_of
 from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, restart_server, store, values
 from waiting import WAIT_S
 
+FROM_OSLO = COUNTS.at_site("oslo")
 PRIVATE = route("edge", "private", "counts", schema=Schema.int())
 
 
@@ -81,10 +80,10 @@ async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
         await store(edge, edge.share(PRIVATE, contract="at_least_once"), [1])
         await store(theirs, theirs.share(COUNTS, contract="at_least_once"), [-1])
         folder = folder_of(oslo, bergen)
-        async with end(oslo, bergen) as link:
+        async with end(oslo) as link:
             with pytest.raises(KeyMissing):
                 parts_of(link).sealing.keyring.key_for("d", PRIVATE.addr, parts_of(link).me.clock.now_ms())
-            async with end(bergen, oslo):
+            async with end(bergen):
                 await shared.reached("replicated", WAIT_S)
                 got = await arrivals(bergen, 100, name="billing")
                 assert values(await arrivals(oslo, 1, site="bergen")) == [-1]
@@ -94,25 +93,22 @@ async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
                 await shared.reached("replicated", 0.2)
             (missing,) = sites.verify(folder).routes[0].events
             assert (missing.producer, missing.first, missing.last) == (edge.id, 101, 101)
-            async with end(bergen, oslo):
-                got += await arrivals(
-                    bergen, 1, name="billing", site=f"oslo@{folder.read().ours.fingerprint}"
-                )
+            async with end(bergen):
+                got += await arrivals(bergen, 1, name="billing")
                 await eventually(lambda: sites.verify(folder).equal)
-        for field in ("id", "value", "time", "key", "parents"):
+        for field in ("producer", "incarnation", "seq", "value", "time", "key", "parents", "trace"):
             assert [getattr(one, field) for one in got] == [getattr(one, field) for one in sent]
+        assert {one.site for one in got} == {"oslo"} and {one.site for one in sent} == {None}
         # A node that shares the same route does not pass the other site's events on as its own.
-        foreign = collect(theirs)
-        theirs.read(COUNTS, site="oslo")
+        foreign = collect(theirs, FROM_OSLO)
+        theirs.read(FROM_OSLO)
         await eventually(lambda: len(foreign) == 101)
         await store(theirs, theirs.share(COUNTS, contract="at_least_once"), [-2])
         assert values(await read_all(bergen)) == [-1, -2]
         assert {row.route for row in sites.status(folder).routes} == {COUNTS.text}
-        with pytest.raises(WiringError, match="has events of the mesh"):
-            await arrivals(bergen, 1, site="oslo@" + "0" * 32)
         async with bergen.node("outsider") as outsider:
-            with pytest.raises(GrantDenied, match="link-oslo"):
-                outsider.read(COUNTS, site="oslo")
+            with pytest.raises(GrantDenied, match="counts@oslo"):
+                outsider.read(FROM_OSLO)
 
 
 @pytest.mark.slow
@@ -132,10 +128,10 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
         await eventually(
             lambda: any(parts.sealing.keyring.epochs.vector(BLOBS.addr.tokens, parts.me.clock.now_ms()))
         )
-        async with end(oslo, bergen), end(bergen, oslo), bergen.node("panel") as panel:
+        async with end(oslo), end(bergen), bergen.node("panel") as panel:
             assert values(await arrivals(bergen, 2, BLOBS)) == blobs
-            events = collect(panel)
-            panel.read(COUNTS, site="oslo", contract="latest")
+            events = collect(panel, FROM_OSLO)
+            panel.read(FROM_OSLO, contract="latest")
             await eventually(lambda: {one.key: one.value for one in events} == {"a": 2, "b": 3})
             await store(edge, latest, [4], key="a")
             await eventually(lambda: events[-1].value == 4)
@@ -165,8 +161,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
     state = route("edge", "line", "state", schema=Schema.bytes())
     blobs = [os.urandom(2**20) for _ in range(6)]
     last = os.urandom(100_000)
-    async with pair(tmp_path, relay, rules) as (oslo, bergen), oslo.node("edge") as edge, end(oslo, bergen):
-        await meet(oslo, bergen)
+    async with pair(tmp_path, relay, rules) as (oslo, bergen), oslo.node("edge") as edge, end(oslo):
         await store(edge, latest := edge.share(state, contract="latest"), [b"first"])
         for blob in blobs:
             await store(edge, edge.share(BLOBS, contract="at_least_once"), [blob])
@@ -175,11 +170,11 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
         async with asyncio.timeout(WAIT_S):
             while not await has_only_snapshots():  # noqa: ASYNC110 - it depends on the voter
                 await asyncio.sleep(CONFIRM_S)
-        async with end(bergen, oslo), bergen.node("panel") as panel:
+        async with end(bergen), bergen.node("panel") as panel:
             assert [blobs.index(one.value) for one in await arrivals(bergen, 6, BLOBS)] == [5, 4, 3, 2, 1, 0]
             await latest.reached("replicated", WAIT_S)
-            events = collect(panel, state)
-            panel.read(state, site="oslo", contract="latest")
+            events = collect(panel, state.at_site("oslo"))
+            panel.read(state.at_site("oslo"), contract="latest")
             await eventually(lambda: values(events)[-1:] == [last])
         assert sent("delivered")[state.text] <= 1
 
@@ -191,7 +186,7 @@ async def test_a_wiped_stream_and_lost_journals_are_repaired_without_duplicates(
     async with pair(tmp_path, relay) as (oslo, bergen), oslo.node("edge") as edge:
         shared = edge.share(COUNTS, contract="at_least_once")
         await store(edge, shared, range(10))
-        async with end(oslo, bergen), end(bergen, oslo):
+        async with end(oslo), end(bergen):
             await arrivals(bergen, 10)
             restart_server(bergen)
             await eventually(lambda: sites.status(folder_of(bergen, oslo)).refills)
@@ -199,27 +194,22 @@ async def test_a_wiped_stream_and_lost_journals_are_repaired_without_duplicates(
         for number, folder in enumerate((folder_of(oslo, bergen), folder_of(bergen, oslo)), 10):
             folder.journal.unlink()
             await store(edge, shared, [number])
-            async with end(oslo, bergen), end(bergen, oslo):
+            async with end(oslo), end(bergen):
                 assert values(await arrivals(bergen, number + 1)) == list(range(number + 1))
 
 
 @pytest.mark.slow
-async def test_a_revoked_grant_also_stops_what_waits_in_the_journal(tmp_path: Path, relay: str) -> None:
+async def test_a_change_of_the_rules_also_stops_what_waits_in_the_journal(tmp_path: Path, relay: str) -> None:
     rules = Rules(routes=(COUNTS.address, BLOBS.address), interval_s=0.2, blind=True)
     async with (
         pair(tmp_path, relay, rules) as (oslo, bergen),
         oslo.node("edge") as edge,
-        end(oslo, bergen) as link,
+        end(oslo) as link,
     ):
-        await meet(oslo, bergen)
         await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
         await eventually(lambda: any(row.backlog for row in sites.status(folder_of(oslo, bergen)).routes))
         parts = parts_of(link)
-        (held,) = (
-            grant for grant in parts.me.grants.values() if grant.capabilities[0].pattern == COUNTS.address
-        )
-        async with oslo.node("operator") as operator:
-            await operator.query(GRANT_REVOKE, RevokeGrant(held.hash.hex()), node="hub", timeout=WAIT_S)
+        await declare(oslo, "bergen", table_of(replace(rules, routes=(BLOBS.address,)), relay=relay))
         await eventually(
             lambda: not carries(parts.trust.book.grants_of(parts.me.identity.tag), COUNTS.address)
         )
@@ -227,7 +217,7 @@ async def test_a_revoked_grant_also_stops_what_waits_in_the_journal(tmp_path: Pa
             lambda: any(parts.sealing.keyring.epochs.vector(COUNTS.addr.tokens, parts.me.clock.now_ms()))
         )
         await store(edge, edge.share(BLOBS, contract="at_least_once"), [b"allowed"])
-        async with end(bergen, oslo):
+        async with end(bergen):
             await arrivals(bergen, 1, BLOBS)
             await eventually(lambda: sites.status(folder_of(oslo, bergen)).state == "blocked")
         assert [row.route for row in sites.status(folder_of(bergen, oslo)).routes] == [BLOBS.text]
@@ -240,19 +230,23 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
             await stack.enter_async_context(site(tmp_path, name)) for name in ("oslo", "bergen", "bodo")
         ]
         for number, mesh in enumerate(meshes):
-            connect(mesh, meshes[number - 1], relay, Rules(routes=(">",), keep_bytes=2**24))
+            await connect(mesh, meshes[number - 1], relay, Rules(routes=(">",), keep_bytes=2**24))
             async with mesh.node("edge") as edge:
                 await store(edge, edge.share(COUNTS, contract="at_least_once"), [number])
         ends = [(mesh, other) for mesh in meshes for other in meshes if mesh is not other]
-        for mesh, other in ends:
-            await stack.enter_async_context(end(mesh, other))
+        for mesh in meshes:
+            await stack.enter_async_context(end(mesh))
         for mesh, other in ends:
             assert values(await arrivals(mesh, 1, site=other.name)) == [meshes.index(other)]
         async with meshes[0].node("office") as office:
-            events = collect(office)
-            for name in (None, "bergen", "bodo"):
-                office.read(COUNTS, site=name, name="all")
-            await eventually(lambda: sorted(values(events)) == [0, 1, 2])
+            own, others = collect(office), collect(office, COUNTS.at_site("*"))
+            for r in (COUNTS, COUNTS.at_site("*")):
+                office.read(r, name="all")
+            await eventually(lambda: sorted(values(own + others)) == [0, 1, 2])
+            assert {(one.site, one.key, one.value) for one in others} == {
+                ("bergen", "bergen", 1),
+                ("bodo", "bodo", 2),
+            }
         # The search that finds this route has seen the mirrors, too.
         async with meshes[0].node("edge") as edge:
             await store(edge, edge.share(BLOBS, contract="at_least_once"), [b"last"])
@@ -269,8 +263,7 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
 ) -> None:
     async with pair(tmp_path, relay) as (oslo, bergen), oslo.node("edge") as edge:
         folder = folder_of(oslo, bergen)
-        async with end(oslo, bergen):
-            await meet(oslo, bergen)
+        async with end(oslo):
             await store(edge, edge.share(COUNTS, contract="at_least_once"), [7])
             await eventually(lambda: any(row.backlog for row in sites.status(folder).routes))
         with open_journal(folder.journal) as journal:
@@ -281,16 +274,15 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
 
         forged = [Parcel(1, one, real.frames) for one in flips(real.voucher)]
         forged += [Parcel(1, real.voucher, one) for one in flips(real.frames)]
-        async with bergen.node("link-oslo") as link:
+        async with bergen.node("link-1") as link:
             log = parts_of(link).store.routes.log
             mirror = mirror_of(COUNTS.addr, "oslo")
-            card = folder.read().ours.fingerprint
             await log.declare(mirror, "at_least_once", Retention())
             for number, parcel in enumerate(forged, 1):
                 with contextlib.suppress(FrameRejected):
-                    await log.append(mirror, wrap(number, parcel, card, payloads=True))
+                    await log.append(mirror, wrap(number, parcel, payloads=True))
             assert await arrivals(bergen, 0) == []
-            await log.append(mirror, wrap(len(forged) + 1, real, card, payloads=True))
+            await log.append(mirror, wrap(len(forged) + 1, real, payloads=True))
             assert values(await arrivals(bergen, 1)) == [7]
     with contextlib.closing(sqlite3.connect(folder.journal)) as db, db:
         db.execute("UPDATE parcels SET parcel = ?", (encode(forged[-1]),))
@@ -303,14 +295,14 @@ async def test_the_commands_print_json_and_a_killed_end_resumes(tmp_path: Path, 
     async with site(tmp_path, "oslo") as oslo, site(tmp_path, "bergen") as bergen, oslo.node("edge") as edge:
         token = str(tmp_path / "token")
         shared = edge.share(COUNTS, contract="at_least_once")
-        invited = await command(
-            oslo, "invite", "bergen", "--relay", relay, "--route", "edge/>", "--out", token
-        )
+        await declare(oslo, "bergen", f'relay = "{relay}"\nsends = ["edge/>"]\n')
+        await declare(bergen, "oslo", "")
+        invited = await command(oslo, "invite", "bergen", "--out", token)
         assert (await document(invited))["token_file"] == token
         assert (await document(await command(bergen, "join", "--token-file", token)))["site"] == "oslo"
-        assert not (await document(await command(oslo, "verify"), 1))["links"][0]["equal"]
-        async with end(oslo, bergen):
-            running = await command(bergen, "run", "oslo")
+        assert not (await document(await command(oslo, "verify"), 1))["links"]
+        async with end(oslo):
+            running = await command(bergen, "run")
             try:
                 await store(edge, shared, [1])
                 await shared.reached("replicated", WAIT_S)
@@ -318,36 +310,16 @@ async def test_the_commands_print_json_and_a_killed_end_resumes(tmp_path: Path, 
                 await running.communicate()
                 assert sites.status(folder_of(bergen, oslo)).state == "stopped"
                 await store(edge, shared, [2])
-                running = await command(bergen, "run", "oslo")
+                running = await command(bergen, "run")
                 assert values(await arrivals(bergen, 2)) == [1, 2]
                 assert sites.status(folder_of(bergen, oslo)).state != "stopped"
             finally:
                 running.terminate()
-            for process in (running, await command(bergen, "ls")):
-                assert (await document(process))["links"][0]["routes"][0]["delivered"] == 2
-
-
-def test_a_token_admits_one_other_site_in_time(mesh: LocalMesh) -> None:
-    assert mesh.context is not None
-    token = sites.invite(mesh.context, "bergen", "nats://127.0.0.1:1", RULES)
-    for text, why in (
-        (token, "this mesh made"),
-        (token[:-8], "not the token"),
-        ("", "not the token"),
-        ("ü" * 20, "not the token"),
-    ):
-        with pytest.raises(ConfigError, match=why):
-            sites.join(mesh.context, text, RULES)
-    folder = LinkFolder(mesh.state_dir, "bergen")
-    first, second = (folder.read().ours._replace(node_pub=os.urandom(32)) for _ in range(2))
-    with pytest.raises(FrameRejected, match="expired"):
-        folder.admit(folder.read(), first, 2**60)
-    folder.admit(folder.read(), first, 0)
-    folder.admit(folder.read(), first, 2**60)
-    with pytest.raises(FrameRejected, match="not the end"):
-        folder.admit(folder.read(), second, 0)
-    with pytest.raises(ConfigError, match="already"):
-        sites.invite(mesh.context, "bergen", "nats://127.0.0.1:1", RULES)
+            await running.communicate()
+            assert (await document(await command(bergen, "show", "oslo")))["routes"][0]["delivered"] == 2
+            assert (await document(await command(bergen, "ls")))["links"][0]["summary"]["state"] == "stopped"
+            assert (await document(await command(oslo, "withdraw", "bergen")))["tokens"] == 1
+            assert (await document(await command(oslo, "rm", "bergen", "--yes")))["site"] == "bergen"
 
 
 def test_mirrors_of_different_routes_and_sites_differ() -> None:
@@ -360,9 +332,8 @@ def test_mirrors_of_different_routes_and_sites_differ() -> None:
 async def test_a_route_that_becomes_shreddable_while_its_link_runs_stays_here(
     tmp_path: Path, relay: str
 ) -> None:
-    async with pair(tmp_path, relay) as (oslo, bergen), end(oslo, bergen):
+    async with pair(tmp_path, relay) as (oslo, bergen), end(oslo):
         folder = folder_of(oslo, bergen)
-        await meet(oslo, bergen)
 
         def backlog() -> int:
             return sum(row.backlog for row in sites.status(folder).routes)
@@ -385,15 +356,18 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
     async with (
         pair(tmp_path, relay, rules) as (oslo, bergen),
         oslo.node("edge") as edge,
-        end(oslo, bergen) as sending,
-        end(bergen, oslo) as receiving,
+        end(oslo) as sending,
+        end(bergen) as receiving,
     ):
         shared = edge.share(COUNTS, contract="at_least_once")
         mirror = mirror_of(COUNTS.addr, "oslo")
         await store(edge, shared, [1, 2], key="a")
         await shared.reached("replicated", WAIT_S)
         assert sorted(values(await arrivals(bergen, 2))) == [1, 2]
-        assert {path[2] for _, path, _ in parts_of(sending).sealing.keyring.held()} == {"link-bergen"}
+        assert not any(
+            "edge" in path or len(path) < 2 or path == ("read", "logical")
+            for _, path, _ in parts_of(sending).sealing.keyring.held()
+        )
         on_disk = b"".join(path.read_bytes() for path in oslo.state_dir.parent.glob("*/links/*/*"))
         assert not any(
             parts_of(edge).sealing.keyring.key_for(key_class, COUNTS.addr)[0] in on_disk for key_class in "md"
@@ -403,14 +377,13 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
                 GRAPH, AskGraph("replay", {"route": COUNTS.text}), node="edge", timeout=WAIT_S
             )
 
-        settings = folder_of(oslo, bergen).read()
         vouchers = Vouchers(parts_of(sending).voter_client)
-        theirs = settings.their_voters
+        theirs = b"bergen"
         keys = parts_of(sending).me.keys
         producer = bytes.fromhex(edge.id)
         for query in (
-            Vouch(Recipient.sign(bytes(32), keys.wrap_pub, "oslo"), COUNTS.address, producer),
-            Vouch(settings.our_voters, COUNTS.address, producer),
+            Vouch(b"bodo", COUNTS.address, producer),
+            Vouch(b"oslo", COUNTS.address, producer),
             Vouch(theirs, PRIVATE.address, producer),
         ):
             with pytest.raises(GrantDenied):
@@ -425,40 +398,43 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
         async with bergen.node("operator") as operator:
             await grant(bergen, operator, "outsider", Action.META_READ, mirror)
             other = OpenVoucher(mirror_of(COUNTS.addr, "bodo").address, voucher, True)
+            with pytest.raises(FrameRejected, match="cluster"):
+                await Vouchers(parts_of(operator).voter_client).open(other, 0)
+            other = OpenVoucher(mirror_of(BLOBS.addr, "oslo").address, voucher, True)
             with pytest.raises(FrameRejected, match="unwrap"):
-                await Vouchers(parts_of(operator).voter_client).open(other)
+                await Vouchers(parts_of(operator).voter_client).open(other, 0)
         async with bergen.node("outsider") as outsider:
-            events = collect(outsider)
-            outsider.read(COUNTS, site="oslo")
+            events = collect(outsider, FROM_OSLO)
+            outsider.read(FROM_OSLO)
             await eventually(lambda: len(events) >= 2)
             assert [(one.key, one.payload) for one in events] == [("a", None)] * 2
-            link = (await outsider.query(REPORT, AskReport(), node="link-oslo", timeout=WAIT_S)).link
-            assert link is not None and sorted(row.metadata for row in link.routes) == [False, True]
+            link = await outsider.query(LINK_SHOW, AskSite("oslo"), node="link-1", timeout=WAIT_S)
+            assert sorted(row.metadata for row in link.routes) == [False, True]
             for node in (outsider, receiving):
                 with pytest.raises(GrantDenied):
                     await Vouchers(parts_of(node).voter_client).open(
-                        OpenVoucher(mirror.address, voucher, True)
+                        OpenVoucher(mirror.address, voucher, True), 0
                     )
 
 
 @pytest.mark.slow
 async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: Path, relay: str) -> None:
     """Oslo is linked only to Bergen, which forms a ring with the others."""
-    patterns = (">", "read.logical.link-oslo.>")
-    rules = Rules(patterns, patterns, interval_s=2, keep_bytes=2**24)
+    rules = Rules((">", "read.site.*.*.*.oslo"), interval_s=2, keep_bytes=2**24)
     async with contextlib.AsyncExitStack() as stack:
         oslo, *ring = [
             await stack.enter_async_context(site(tmp_path, one)) for one in ("oslo", "bergen", "bodo", "alta")
         ]
-        folders: list[LinkFolder] = []
-        for link in ((oslo, ring[0]), *zip(ring, [*ring[1:], ring[0]], strict=True)):
-            connect(*link, relay, rules)
-            for one, other in (link, link[::-1]):
-                last = await stack.enter_async_context(end(one, other))
-                folders.append(folder_of(one, other))
+        await connect(oslo, ring[0], relay, rules)
+        folders = [folder_of(oslo, ring[0]), folder_of(ring[0], oslo)]
+        origins = {"oslo": folders[0].read().ours.fingerprint}
+        for link in zip(ring, [*ring[1:], ring[0]], strict=True):
+            await connect(*link, relay, rules, origins=origins)
+            folders += folder_of(*link), folder_of(*link[::-1])
+        for mesh in (oslo, *ring):
+            last = await stack.enter_async_context(end(mesh))
         edge = await stack.enter_async_context(oslo.node("edge"))
         shared = edge.share(COUNTS, contract="at_least_once")
-        pinned = f"oslo@{folders[0].read().ours.fingerprint}"
         events = collect(edge)
         for number in range(3):
             await store(edge, shared, [number])
@@ -470,14 +446,16 @@ async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: P
         # Once into the ring, and once in each direction of its links.
         await eventually(lambda: arrived() == [3] * 7)
         for mesh in ring:
-            assert values(await arrivals(mesh, 3, site=pinned)) == [0, 1, 2]
-        assert await arrivals(ring[1], 0, site="oslo@" + "0" * 32) == []
+            assert values(await arrivals(mesh, 3)) == [0, 1, 2]
         with pytest.raises(GrantDenied, match="end of a link"):
-            await last.read(COUNTS, site="oslo").ready(WAIT_S)
+            await last.read(FROM_OSLO).ready(WAIT_S)
         async with ring[1].node("office") as office, asyncio.timeout(WAIT_S):
             while (await office.why(events[-1].id)).node != "edge@oslo":
                 pass
         assert arrived() == [3] * 7
+        for other in (ring[0], ring[2]):
+            await declare(ring[1], other.name, table_of(rules, relay=relay, origins={"oslo": "0" * 32}))
+        assert await arrivals(ring[1], 0) == []
 
 
 @pytest.mark.slow
@@ -488,17 +466,17 @@ async def test_why_and_traces_cross_a_link_as_far_as_its_routes_go(tmp_path: Pat
         pair(tmp_path, relay) as (oslo, bergen),
         Node("edge", Context.load("oslo"), telemetry=tracing) as edge,
         Node("office", Context.load("bergen"), telemetry=tracing) as office,
-        end(oslo, bergen),
-        end(bergen, oslo),
+        end(oslo),
+        end(bergen),
         asyncio.timeout(WAIT_S),
     ):
         edge.share(COUNTS, contract="at_least_once")
         secret = edge.graph.publish(PRIVATE, 1, traceparent=f"00-{'ab' * 16}-{'cd' * 8}-01")
         order = office.graph.publish(route("office", "line", "order", schema=Schema.int()), 0)
         unsent = edge.graph.publish(BLOBS, b"", parents=[secret, order.id])
-        events = collect(office)
+        events = collect(office, FROM_OSLO)
         edge.graph.publish(COUNTS, 2, parents=[unsent])
-        office.read(COUNTS, site="oslo")
+        office.read(FROM_OSLO)
         await eventually(lambda: events)
         effect = office.graph.publish(alarm, 3, parents=events)
         while not (sent := (await office.why(effect.id)).causes[0]).causes[0].known:
@@ -514,6 +492,9 @@ async def test_why_and_traces_cross_a_link_as_far_as_its_routes_go(tmp_path: Pat
             while {span.service for span in spans} != {"edge@oslo", "office"}:
                 spans = (await find_spans(operator, AskTrace(event=effect.id))).spans
         assert "private" not in str(spans)
+        by_id = {span.span_id: span for span in spans}
+        (processed,) = (span for span in spans if span.name.startswith("process"))
+        assert by_id[processed.parent or ""].service == "edge@oslo"
 
 
 @pytest.mark.slow
@@ -548,13 +529,15 @@ async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_valu
                 for name, r in routes.items():
                     got[node, name] = collect(node, into := route("edge", "merged", name, schema=r.schema))
                     await node.merge(r, order, into=into).ready(WAIT_S)
-            async with end(oslo, bergen), end(bergen, oslo):
+            async with end(oslo), end(bergen):
                 await eventually(lambda: all(len(events) == 2 for events in got.values()))
                 for (_, name), (alone, merged) in got.items():
                     assert (merged.key, merged.value) == ("k", cases[name][3])
                     assert Taint.COHERENCE_CONFLICT not in alone.taints
                     assert (Taint.COHERENCE_CONFLICT in merged.taints) == (name not in ("union", "counter"))
-                assert f"{written[0].id} lost to {written[1].id}" in str(
+                tag = routes["last"].at_site("oslo").tag
+                at_bergen = event_id(written[0].producer, written[0].incarnation, tag, written[0].seq)
+                assert f"{at_bergen} lost to {written[1].id}" in str(
                     await second.query(AUDIT, AskAudit(), node="edge")
                 )
                 first.graph.publish(shared.route, 5, key="k", taints=[Taint.TRUST_UNVERIFIED])

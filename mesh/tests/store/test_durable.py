@@ -12,11 +12,11 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import Fenced, SchemaMismatch, TransportTimeout, WiringError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.member.enrolment.link_grants import link_capabilities
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
+from meshfold.mesh.rules.links import CARRYING
 from meshfold.mesh.store import Origin, Position, Retention, Sections
 from meshfold.security import Capability
 from node_parts import parts_of
@@ -223,7 +223,7 @@ async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
 
 async def test_only_a_link_that_carries_the_route_can_report_events_as_replicated(mesh: LocalMesh) -> None:
     mesh.grant("link-blind", Capability(Action.META_READ, ">"))
-    mesh.grant("link-oslo", *link_capabilities("0" * 32, [COUNTS.address], (), blind=True)[0])
+    mesh.grant("link-oslo", Capability(Action.REPLAY_READ, COUNTS.address), CARRYING)
     async with (
         mesh.node("hub") as hub,
         mesh.node("edge") as edge,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from meshfold.mesh.protocol.elections import GroupRow
+from meshfold.mesh.protocol.link_summary import LinkSummary
 from meshfold.mesh.protocol.report import DiskSpace, MemberRow, Report, VoterReport
 from meshfold.mesh.protocol.route_rows import BridgeRow, FlowRow, Latencies, QueueRow, Rows
 from msgspec.structs import replace
@@ -78,6 +79,7 @@ WELL = Report(
     spans={"recorded": 6, "exported": 6, "failed": 0, "dropped": 0},
     members=[MemberRow("edge", True, 0.2)],
     voter=VoterReport([CONTROL], has_elections=True),
+    links=[LinkSummary(site="oslo", state="current")],
     rows=Rows(bridges=[BRIDGE], queues=[QUEUE]),
 )
 

@@ -16,25 +16,45 @@ from pathlib import Path
 from typing import Any
 
 from meshfold.core import Route
-from meshfold.mesh import Node, sites
+from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING
+from meshfold.mesh.protocol.links import (
+    LINK_ADMIT,
+    LINK_INVITE,
+    LINK_JOIN,
+    LINK_PLAN,
+    AdmitSite,
+    AskLinkPlan,
+    InviteSites,
+    JoinSite,
+    LinkedSite,
+    PlannedLink,
+)
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
+from meshfold.mesh.protocol.rules import RULES_APPLY, RULES_EXPORT, RulesText
+from meshfold.mesh.rules.verbs import spell
 from meshfold.mesh.sites import LinkFolder, Rules
 from meshfold.mesh.sites.endpoint import Endpoint, Now
+from meshfold.mesh.sites.folder import LinkSettings
 from meshfold.mesh.sites.journal import LinkJournal
 from meshfold.mesh.sites.messages import Parcel
+from meshfold.mesh.sites.relay_access import RelayAccess
+from meshfold.mesh.sites.server import run_links
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.mesh.transport.broker.server import find_server, guarded
 from meshfold.security import NodeKeys
 from meshfold.security.tunnel import Card, LinkKey, Tunnel
+from node_parts import parts_of
 from storing import COUNTS, POLL_S, collect, eventually
 from waiting import WAIT_S
 
 RULES = Rules(routes=("read.logical.edge.line.>",), interval_s=0.2, keep_bytes=2**24)
 Pair = tuple[LocalMesh, LocalMesh]
+LINK_NODE = "link-1"
 MARKER = b"what the relay must not see"
 
 
@@ -184,24 +204,66 @@ async def site(folder: Path, name: str) -> AsyncGenerator[LocalMesh]:
             yield mesh
 
 
-def connect(one: LocalMesh, other: LocalMesh, relay: str, rules: Rules = RULES) -> None:
-    assert one.context is not None and other.context is not None
-    sites.join(other.context, sites.invite(one.context, other.name, relay, rules), rules)
+def table_of(rules: Rules, **more: object) -> str:
+    """Return the lines of a table of `[links]`."""
+    routes = {
+        "sends": rules.routes,
+        "accepts": rules.accept,
+        "newest_first": rules.newest_first,
+        "metadata_first": rules.metadata_first,
+    }
+    keys: dict[str, object] = {key: list(map(spell, patterns)) for key, patterns in routes.items()}
+    keys |= {"interval": f"{round(1000 * rules.interval_s)}ms", "keep_bytes": f"{rules.keep_bytes}B"}
+    keys |= {"blind": rules.blind, **more}
+    return "".join(key + " = " + json.dumps(value).replace('":', '" =') + "\n" for key, value in keys.items())
+
+
+async def declare(mesh: LocalMesh, link: str, lines: str) -> None:
+    """Add a table of `[links]` to the rules of a mesh, or replace it."""
+    async with mesh.node("operator") as operator:
+        tables = (await operator.query(RULES_EXPORT, NOTHING)).text.split("[links.")[1:]
+        kept = [table for table in tables if not table.startswith(f"{link}]")]
+        text = "".join(f"[links.{table}" for table in (*kept, f"{link}]\n{lines}"))
+        await operator.query(RULES_APPLY, RulesText(text))
+
+
+async def connect(one: LocalMesh, other: LocalMesh, relay: str, rules: Rules = RULES, **more: object) -> None:
+    """Let the second mesh join the first. Both have their folders afterwards, although no end has run."""
+    await declare(one, other.name, table_of(rules, relay=relay, **more))
+    await declare(other, one.name, table_of(rules, **more))
+    async with one.node("operator") as inviting, other.node("operator") as joining:
+        made = await inviting.query(LINK_INVITE, InviteSites(other.name, one.name))
+        await joining.query(LINK_JOIN, JoinSite(made.token, other.name))
+    link, site = await _prepare(other, one.name)
+    tunnel = Tunnel(LinkKey(link.seed), link.card, site.card, joins=True, application=site.application)
+    await _prepare(one, other.name, tunnel.call())
+
+
+async def _prepare(mesh: LocalMesh, name: str, hello: bytes = b"") -> tuple[PlannedLink, LinkedSite]:
+    async with mesh.node(LINK_NODE) as node:
+        if hello:
+            await node.query(LINK_ADMIT, AdmitSite(name, hello))
+        plan = await node.query(LINK_PLAN, AskLinkPlan())
+    (link,) = (link for link in plan.links if link.table.name == name)
+    (site,) = (site for site in plan.sites if site.name == name)
+    folder = LinkFolder(mesh.state_dir, name)
+    with folder.running():
+        folder.prepare(LinkSettings.of(link, site))
+    return link, site
 
 
 @contextlib.asynccontextmanager
 async def pair(folder: Path, relay: str, rules: Rules = RULES) -> AsyncGenerator[Pair]:
     async with site(folder, "oslo") as oslo, site(folder, "bergen") as bergen:
-        connect(oslo, bergen, relay, rules)
+        await connect(oslo, bergen, relay, rules)
         yield oslo, bergen
 
 
 @contextlib.asynccontextmanager
-async def end(
-    mesh: LocalMesh, other: LocalMesh, listen: str | None = None, login: Login | None = None
-) -> AsyncGenerator[Node]:
-    async with mesh.node(f"link-{other.name}") as node, asyncio.TaskGroup() as tasks:
-        task = tasks.create_task(node.run_link(other.name, listen=listen, login=login))
+async def end(mesh: LocalMesh, *, login: Login | None = None) -> AsyncGenerator[Node]:
+    """Run all links of a mesh."""
+    async with mesh.node(LINK_NODE) as node, asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(run_links(parts_of(node).site_parts(), node, RelayAccess(login or Login())))
         try:
             yield node
         finally:
@@ -212,10 +274,13 @@ def folder_of(mesh: LocalMesh, other: LocalMesh) -> LinkFolder:
     return LinkFolder(mesh.state_dir, other.name)
 
 
-async def arrivals(mesh: LocalMesh, count: int, r: Route[Any] = COUNTS, **options: Any) -> list[Any]:
+async def arrivals(
+    mesh: LocalMesh, count: int, r: Route[Any] = COUNTS, site: str = "oslo", **options: Any
+) -> list[Any]:
+    r = r.at_site(site)
     async with mesh.node("reader") as reader:
         events = collect(reader, r)
-        bridge = await reader.read(r, **{"site": "oslo", **options}).ready(WAIT_S)
+        bridge = await reader.read(r, **options).ready(WAIT_S)
         await eventually(lambda: len(events) >= count and bridge.counters["caught_up"])
         assert not any(
             row.unexplained for row in (await reader.query(ROWS, AskRows(ACCOUNTING), node="reader")).flow
@@ -233,12 +298,6 @@ async def document(process: asyncio.subprocess.Process, code: int = 0) -> Any:
     out, _ = await asyncio.wait_for(process.communicate(), WAIT_S)
     assert process.returncode == code
     return json.loads(out)
-
-
-async def meet(one: LocalMesh, other: LocalMesh) -> None:
-    """Run the invited end until the running one knows its voters."""
-    async with end(other, one):
-        await eventually(lambda: folder_of(one, other).read().their_voters)
 
 
 def forge(rng: random.Random, real: bytes, other: bytes) -> bytes:

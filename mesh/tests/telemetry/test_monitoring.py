@@ -110,6 +110,9 @@ FIRES = [
     ("CredentialExpires", 'meshfold_credential_expiry_timestamp_seconds{kind="issuer"}', "605400x25"),
     ("CredentialExpires", 'meshfold_credential_expiry_timestamp_seconds{kind="join_token"}', "605400x25"),
     ("MemberSilent", 'meshfold_members{state="silent"}', "0x9 1x15"),
+    ("SiteAway", "meshfold_link_overdue_seconds", "0x15 60+60x9"),
+    ("LinkBlocked", 'meshfold_link_state{state="blocked"}', "_x5 1x19"),
+    ("LinkLosesEvents", "meshfold_link_missed_events_total", "0x15 3x9"),
     ("LosesSpans", 'meshfold_telemetry_spans_total{result="failed"}', "0x4 0+9x20"),
 ]
 

@@ -118,6 +118,9 @@ class Event(Generic[_T_co]):
     def route(self) -> Route[Any]:
         """The route on which the event was published."""
     @property
+    def site(self) -> str | None:
+        """The name of the site at which the event was published, as its signatures prove. None for an event of this site."""
+    @property
     def value(self) -> _T_co:
         """The decoded value.
 
@@ -745,6 +748,7 @@ def batch_events(
     key: str | None = None,
 ) -> list[Event[_T]]: ...
 def placeholder_key(pattern: str, route: str) -> str | None: ...
+def move_batch(meta: bytes, source: tuple[bytes, bytes, bytes], to: bytes) -> bytes: ...
 def slice_batch(
     meta: bytes, payload: bytes | None, source: tuple[bytes, bytes, bytes], start: int, stop: int
 ) -> tuple[bytes, bytes]: ...

@@ -89,7 +89,9 @@ async def _write_rows(world: World, node: Node, consumer: str, site: str | None)
         world.history.handled.append(Handled(world.now(), consumer, reading.number, reading.grams))
 
     readings = READINGS[world.releases[node.name].schema]
-    handler = node.on(readings, name=consumer, contract="at_least_once", site=site)(insert)
+    handler = node.on(
+        readings if site is None else readings.at_site(site), name=consumer, contract="at_least_once"
+    )(insert)
     try:
         while True:
             await asyncio.sleep(POLL_S)

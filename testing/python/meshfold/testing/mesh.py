@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 import shlex
 import shutil
@@ -12,7 +13,6 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypeVar, overload
 
 import msgspec
-from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import ConfigError, WiringError
 from meshfold.core.model.arguments import check_choice
 from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock
@@ -50,6 +50,8 @@ START_S: Final = 120.0
 SETTLE_S: Final = 1.0
 #: Seconds between SIGTERM and SIGKILL, as in systemd.
 STOP_S: Final = 90.0
+#: The node that `link` starts at each site.
+LINK_NODE = "link-1"
 
 
 class SimulatedMesh:
@@ -83,6 +85,9 @@ class SimulatedMesh:
         self._operator = self._add_machine("operator")
         self._first_voter = ""
         self._grace_ms = GRACE_MS
+        #: the text that was applied last, and by their headers the tables that `link` has added
+        self._rules = ""
+        self._links: dict[str, str] = {}
         sites.append(self)
 
     @classmethod
@@ -476,11 +481,14 @@ class SimulatedMesh:
         :param rules: the text of a `rules.toml`, or its path
         :raises CommandFailed: if they are not valid
         """
-        if isinstance(rules, str):
-            path = self.root_key.with_name("rules.toml")
-            path.write_text(rules)
-            rules = path
-        return await self.command(f"apply {shlex.quote(str(rules))}")
+        text = rules if isinstance(rules, str) else rules.read_text()  # noqa: ASYNC240 - time is simulated
+        path = self.root_key.with_name("rules.toml")
+        path.write_text(
+            text + "".join(f"\n{head}\n{lines}\n" for head, lines in self._links.items() if head not in text)
+        )
+        result = await self.command(f"apply {shlex.quote(str(path))}")
+        self._rules = text
+        return result
 
     async def status(self) -> Status:
         """Return what `meshfold status` finds: its `problems`, its `warnings`, and the nodes that are `silent`.
@@ -508,36 +516,50 @@ class SimulatedMesh:
         return await SimulatedMesh.create(self._simulation, name, voters, grace, rules, self._sites)
 
     async def link(
-        self, other: SimulatedMesh, *, routes: Sequence[str] = (), back: Sequence[str] = (), options: str = ""
+        self, *others: SimulatedMesh, routes: Sequence[str] = (), back: Sequence[str] = (), options: str = ""
     ) -> None:
-        """Link this site with another one through the server `relay`, and start the node `link-SITE` at each.
+        """Link other sites to this one with one token, through the server `relay`. Start the node `link-1` where it does not run.
 
-        :param routes: the durable routes that go there, as for `meshfold link invite --route`, such as `press-4/>`
+        It adds a table of `[links]` to the rules of each site. A later `apply` keeps it, unless its text has a table with that name.
+        The table at each other site has this one's name. The one here has the name of the first other site.
+
+        :param routes: the durable routes that go there, as `sends` has them, such as `press-4/>`
         :param back: those that come here
-        :param options: further options for both ends, such as `--interval 5s --budget 2GB/day`
+        :param options: further lines for the tables at all sites, such as `interval = "5s"`
         :raises CommandFailed: if the commands refuse something
+        :raises TimeoutError: if a site is not admitted within two minutes
         """
         self._simulation.check_inside()
-        relay = await self._relay(other)
-        token = self.root_key.with_name(f"{other.name}.token")
-        invite = ["invite", other.name, "--relay", BrokerProgram.url_of(relay.machine), "--out", str(token)]
-        ends = ((self, other, invite, routes), (other, self, ["join", "--token-file", str(token)], back))
-        programs = list[Program]()
-        for site, peer, words, leaving in ends:
-            patterns = [word for route in leaving for word in ("--route", route)]
-            await site._command(["link", *words, *patterns, *shlex.split(options)], check=True)
-            program = site._add_node(f"link-{peer.name}", site._home)
-            program.app = _link_app(peer.name)
-            programs.append(program)
-        await self._start(programs, SETTLE_S)
+        url = BrokerProgram.url_of((await self._relay(others)).machine)
+        name = others[0].name
+        names = json.dumps([other.name for other in others])
+        await self._add_link(
+            name, f'sites = {names}\nrelay = "{url}"\nsends = {json.dumps(list(routes))}\n{options}'
+        )
+        token = self.root_key.with_name(f"{name}.token")
+        await self._command(
+            ["link", "invite", name, "--uses", str(len(others)), "--out", str(token)], check=True
+        )
+        for other in others:
+            await other._add_link(self.name, f"sends = {json.dumps(list(back))}\n{options}")
+            await other._command(["link", "join", "--token-file", str(token)], check=True)
+        new = [site for site in (self, *others) if LINK_NODE not in site._programs]
+        await self._start([site._add_node(LINK_NODE, site._home) for site in new], SETTLE_S)
+        await self.until(
+            lambda: all((self._home / "links" / other.name).exists() for other in others), START_S
+        )
 
-    async def _relay(self, other: SimulatedMesh) -> Program:
+    async def _add_link(self, name: str, lines: str) -> None:
+        self._links[f"[links.{name}]"] = lines
+        await self.apply(self._rules)
+
+    async def _relay(self, others: Sequence[SimulatedMesh]) -> Program:
         """Return the relay, which all sites of the simulation share."""
         relay = self._sites[0]._programs.get("relay")
         if relay is None:
             relay = BrokerProgram(self._sites[0]._add_machine("relay"), self.timeline, None)
             await self._start([relay], settle_s=0)
-        for site in (self._sites[0], self, other):
+        for site in (self._sites[0], self, *others):
             site._programs["relay"] = relay
         return relay
 
@@ -597,10 +619,3 @@ def _check_stopped(program: Program) -> None:
     if program.is_running:
         name = program.machine.name
         raise WiringError(f"{name} runs already", fix="use restart, or give the node another name", item=name)
-
-
-def _link_app(site: str) -> App:
-    async def run(node: Node, stop: asyncio.Event) -> None:
-        await first_of(node.run_link(site), stop.wait())
-
-    return run

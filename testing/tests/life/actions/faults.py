@@ -7,7 +7,7 @@ from typing import Literal
 
 from testing.tests.life.actions.durations import a_moment, a_while, until_it_shows
 from testing.tests.life.model.violation import RECORD_S
-from testing.tests.life.plant import BROKER, OTHER_SITE, Plant
+from testing.tests.life.plant import BROKER, Plant
 
 
 def _any_node(plant: Plant, dice: Random) -> str:
@@ -34,12 +34,12 @@ async def cut_most_voters(plant: Plant, dice: Random) -> None:
 
 
 async def cut_between_sites(plant: Plant, dice: Random) -> None:
-    with plant.trouble("cut between sites"), plant.mesh.cut(dice.choice(("relay", f"link-{OTHER_SITE}"))):
+    with plant.trouble("cut between sites"), plant.mesh.cut(dice.choice(("relay", "link-1"))):
         await a_while(plant, dice)
 
 
 async def kill_link(plant: Plant, dice: Random) -> None:
-    async with plant.switched_off(f"link-{OTHER_SITE}", kill=True):
+    async with plant.switched_off("link-1", kill=True):
         await a_moment(plant, dice)
 
 

@@ -4,6 +4,8 @@ Invariants: two addresses never have the same text; every token has 1 to 48 byte
 accepts only canonical text, so text -> address -> text returns the same text.
 
 Owner, family and stream may be a **placeholder**, such as `{vehicle}`. Such an address stands for all that have any name there.
+
+A route of **another site** is in the layer `site`, and has the site's name in the place of the variant: `engine/fuel/used@oslo`.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.registry import LAYERS, PLANES, VARIANT_PLANES
 
-__all__ = ("TOKEN_BYTES_MAX", "Address", "escape_token", "is_placeholder", "unescape_token")
+__all__ = ("TOKEN_BYTES_MAX", "Address", "check_site", "escape_token", "is_placeholder", "unescape_token")
 
 TOKEN_BYTES_MAX: Final = 48
 #: Names that brokers and this runtime use. Routes cannot use them, so that listings stay unambiguous.
@@ -30,6 +32,23 @@ _TOKEN: Final = re.compile(r"(?:[a-z0-9-]|_[0-9a-f]{2})+")
 #: A placeholder as users write it, and as a token.
 _PLACEHOLDER: Final = re.compile(r"\{[a-z][a-z0-9_]*\}")
 _PLACEHOLDER_TOKEN: Final = re.compile(r"_7b[a-z](?:[a-z0-9]|_5f)*_7d")
+_SITE: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,31}")
+#: By plane: the variant of a route that keeps its stream at other sites.
+_USUAL_VARIANTS: Final = {"read": "meta", "write": "request", "query": "query_request"}
+#: Begins the stream that any other route has there. The beginning of its digest follows, in hex.
+_HASHED: Final = "_23"
+
+
+def check_site(name: str) -> str:
+    """Return the name of a site.
+
+    :raises WiringError: if it is none
+    """
+    if not isinstance(name, str) or not _SITE.fullmatch(name):  # pyright: ignore[reportUnnecessaryIsInstance]
+        raise WiringError(
+            f"{name!r:.60} is not the name of a site", fix="use up to 32 of a-z, 0-9 and -", item="site"
+        )
+    return name
 
 
 def escape_token(text: str) -> str:
@@ -101,6 +120,11 @@ def _split(text: str, separator: str) -> list[str]:
     )
 
 
+def _site_token(site: str) -> str:
+    name = "{site}" if site == "*" else site
+    return escape_token(name) if isinstance(name, str) and is_placeholder(name) else check_site(name)  # pyright: ignore[reportUnnecessaryIsInstance]
+
+
 @dataclass(frozen=True)
 class Address:
     """The address of a route: plane, layer, owner, family, stream and variant, each an escaped token.
@@ -120,8 +144,11 @@ class Address:
     def __post_init__(self) -> None:
         check_choice("plane", self.plane, PLANES)
         check_choice("layer", self.layer, LAYERS)
-        check_choice("variant", self.variant, VARIANT_PLANES)
-        planes = VARIANT_PLANES[self.variant]
+        if self.layer != "site":
+            check_choice("variant", self.variant, VARIANT_PLANES)
+        elif not _PLACEHOLDER_TOKEN.fullmatch(self.variant):
+            check_site(self.variant)
+        planes = tuple(_USUAL_VARIANTS) if self.layer == "site" else VARIANT_PLANES[self.variant]
         if self.plane not in planes:
             raise WiringError(
                 f"variant {self.variant!r} is not valid on plane {self.plane!r}",
@@ -158,10 +185,15 @@ class Address:
     def parse(cls, text: str) -> Address:
         """Parse the full form `read.logical.kiln-7.thermal.temperature.meta` or the short form `kiln-7/thermal/temperature`.
 
+        The short form may end with `@SITE`, or with `@*` for all other sites.
+
         :raises WiringError: if `text` has neither form; the message names the invalid token
         """
         if "/" in text:
-            tokens = _split(text, "/")
+            path, at, site = text.partition("@")
+            tokens = _split(path, "/")
+            if len(tokens) == 3 and at:
+                return cls("read", "site", tokens[0], tokens[1], tokens[2], _site_token(site))
             if len(tokens) == 3:
                 return cls("read", "logical", tokens[0], tokens[1], tokens[2], "meta")
         else:
@@ -192,7 +224,46 @@ class Address:
             tokens = [unescape_token(token) if token in self.placeholders else token for token in tokens]
         if (self.plane, self.layer, self.variant) == ("read", "logical", "meta"):
             return "/".join(tokens[2:5])
+        if (self.plane, self.layer) == ("read", "site"):
+            return f"{'/'.join(tokens[2:5])}@{tokens[5]}"
         return ".".join(tokens)
+
+    @property
+    def site(self) -> str | None:
+        """The token of the other site that the route belongs to. None for a route of this site."""
+        return self.variant if self.layer == "site" else None
+
+    def at_site(self, site: str) -> Address:
+        """Return the address that this route of another site has here.
+
+        :param site: its name, or `*` for all
+        :raises WiringError: if the name is invalid, or the address has a placeholder and an unusual plane, layer or variant
+        """
+        token = _site_token(site)
+        is_usual = (self.layer, self.variant) == ("logical", _USUAL_VARIANTS.get(self.plane))
+        if self.layer == "site" or (is_usual and not self.stream.startswith(_HASHED)):
+            return Address(self.plane, "site", self.owner, self.family, self.stream, token)
+        if self.placeholders:
+            raise WiringError(
+                f"{self.short} cannot be read from another site with placeholders", item=self.short
+            )
+        return Address("read", "site", self.owner, self.family, _HASHED + self.digest[:16].hex(), token)
+
+    @property
+    def at_home(self) -> Address:
+        """The address that a route of another site has there, if its plane, layer and variant are the usual ones."""
+        if self.layer != "site":
+            return self
+        return Address(
+            self.plane, "logical", self.owner, self.family, self.stream, _USUAL_VARIANTS[self.plane]
+        )
+
+    @property
+    def home_tag(self) -> bytes:
+        """The tag that a route of another site has there."""
+        if self.layer == "site" and re.fullmatch(_HASHED + "[0-9a-f]{32}", self.stream):
+            return bytes.fromhex(self.stream.removeprefix(_HASHED))[:8]
+        return self.at_home.tag
 
     @property
     def placeholders(self) -> tuple[str, ...]:

@@ -141,6 +141,7 @@ LAYERS: Final = (
     "internal",
     "shadow",
     "ephemeral",
+    "site",
 )
 CONTRACTS: Final = (
     "at_most_once",

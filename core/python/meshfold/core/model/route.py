@@ -131,6 +131,22 @@ class Route(RouteBase, Generic[T]):
             Address(*(next(tokens) if part in placeholders else part for part in self.addr.tokens))
         )
 
+    def at_site(self, site: str) -> Route[T]:
+        """Return this route of another site. It is read like any durable route, and `Event.site` names the site.
+
+        >>> fuel = route("engine/fuel/used", float, keep="30d")
+        >>> fuel.at_site("oslo")
+        <Route engine/fuel/used@oslo of float>
+        >>> fuel.at_site("*")
+        <Route engine/fuel/used@{site} of float>
+
+        :param site: its name, or `*` for all other sites. Then the key of an event is the name of its site, followed by `/` and
+            its own key if it has one
+        :raises WiringError: if the name is invalid
+        """
+        contract: Contract = "latest" if self.contract == "latest" else "at_least_once"
+        return Route(self.addr.at_site(site), self.schema, self.secrecy, False, contract)
+
     def at(self, address: Address) -> Route[T]:
         """Return a route like this one, with another address."""
         return Route(
@@ -159,7 +175,7 @@ class Route(RouteBase, Generic[T]):
         :param stream: plain text; it is escaped
         :raises WiringError: if the stream is empty, reserved or too long
         """
-        addr = replace(self.addr, stream=escape_token(stream))
+        addr = replace(self.addr.at_home, stream=escape_token(stream))
         return Route(addr, schema, self.secrecy, self.shreddable)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -185,6 +201,7 @@ class _Options(TypedDict, total=False):
     variant: str
     secrecy: Secrecy
     shreddable: bool
+    site: str | None
 
 
 @overload
@@ -218,6 +235,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     variant: str = "meta",
     secrecy: Secrecy = "sealed",
     shreddable: bool = False,
+    site: str | None = None,
 ) -> Route[Any]:
     """Return a route: a typed address for events. Processes that declare equal routes can exchange events.
 
@@ -245,6 +263,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         is cheaper, but every reader of the route can forge frames, so owner and reader must both declare it. `none` sends
         plaintext and taints events TRUST_PLAINTEXT
     :param shreddable: use random keys instead of derived ones, so that `meshfold key shred` can make an epoch unreadable
+    :param site: the route is that of another site, or with `*` of all; see `Route.at_site`
     :raises WiringError: if a part is missing, empty, reserved or too long, or an option is unknown or does not fit
     :raises SchemaMismatch: if the type is not supported
     """
@@ -256,7 +275,8 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     contract = contract or ("at_most_once" if keep is None else "at_least_once")
     check_choice("contract", contract, get_args(Contract))
     durations = _keep_text(keep, contract), _delay_text(delay, contract)
-    return Route(address, as_schema(schema), secrecy, shreddable, contract, *durations)
+    made = Route(address, as_schema(schema), secrecy, shreddable, contract, *durations)
+    return made if site is None else made.at_site(site)
 
 
 def _delay_text(delay: Duration | None, contract: Contract) -> str | None:

@@ -99,6 +99,11 @@ class BridgeFactory:
                 fix="publish on a single route, such as `route.of(node.name)`",
                 item=route.text,
             )
+        if route.addr.site is not None:
+            what = f"{route.text} is a route of another site, so it can only be read"
+            raise WiringError(
+                what, fix="publish on a route of this site, and let the link send it", item=route.text
+            )
         if route.addr.layer == "ephemeral":
             raise WiringError(
                 f"{route.text} is ephemeral, so it is private to its process",
@@ -155,6 +160,9 @@ class BridgeFactory:
 
     def read(self, route: Route[Any]) -> IncomingBridge | MatchingBridge:
         """Read a route, or return its open bridge: whole events with PAYLOAD_OPEN, else metadata only."""
+        if route.addr.site is not None:
+            what = f"{route.text} is a route of another site, which is read from the store"
+            raise WiringError(what, fix="leave contract= out", item=route.text)
         bridges = self._bridges
         known = bridges.incoming.get(route.address) or bridges.matching.get(route.address)
         if known is not None and known.state not in ("closed", "failed"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from meshfold.core import Address, Route
+from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.directory import Directory
@@ -66,8 +66,6 @@ class MeshTrust:
         self.policy = PolicyKeeper(
             cluster, lambda: self.known_voters.by_tag, me.store.restart_state.save_policy
         )
-        #: by address: the mirrors from which events of other sites have entered that route of the graph. Their grants apply too
-        self.mirrors: dict[str, tuple[Address, ...]] = {}
         for grant in enrolment.grants:
             try:
                 self.book.add(grant, me.clock.now_ms())

@@ -25,21 +25,9 @@ class GrantedSight:
         self._sender = sender
         self._own = me.is_ours(sender)
 
-    def _needed(self, action: Action, address: Address) -> list[Address]:
-        """The routes on which the sender needs the action. Events of another site are granted by their mirror."""
-        if self._own:
-            return []
-        mirrors = self._trust.mirrors.get(address.text, ())
-        # The end of a link asks for the site that this metadata came from.
-        theirs = self._sender.name if action is Action.META_READ else None
-        return [address, *(mirror for mirror in mirrors if mirror.owner != theirs)]
-
     def sees(self, action: Action, address: Address) -> bool:
         """Whether a grant of the sender allows it now. What is left out of a list is not logged as refused."""
-        return all(
-            self._book.probe(self._sender.tag, action, needed).allowed
-            for needed in self._needed(action, address)
-        )
+        return self._own or self._book.probe(self._sender.tag, action, address).allowed
 
     def require(self, action: Action, r: Route[Any]) -> None:
         """Return if a grant of the sender allows the action on a route.
@@ -50,15 +38,16 @@ class GrantedSight:
 
     def require_address(self, action: Action, address: Address) -> None:
         """As `require`."""
-        for needed in self._needed(action, address):
-            self._book.require(self._sender.tag, action, needed)
+        if not self._own:
+            self._book.require(self._sender.tag, action, address)
 
     def opens(self, event: Event[Any]) -> bool:
         """Whether a grant of the sender opens an event. The event is taken off the budget of the grant.
 
         :raises FrameRejected: with reason `limit` if the budget is spent
         """
-        for address in self._needed(Action.PAYLOAD_OPEN, event.route.addr):
+        if not self._own:
+            address = event.route.addr
             since_ms = self._book.opens_since(self._sender.tag, Action.PAYLOAD_OPEN, address)
             if event.ingest_time < since_ms * 1_000_000:
                 return False

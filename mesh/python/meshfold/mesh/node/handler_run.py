@@ -24,7 +24,6 @@ from meshfold.mesh.live.handler_spec import HandlerSpec
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.lazy_store import LazyStore
 from meshfold.mesh.store.options import ReadOptions
-from meshfold.mesh.store.source import Source
 from meshfold.mesh.telemetry import Recorder
 
 __all__ = ("HandlerRun",)
@@ -56,7 +55,6 @@ class HandlerRun(Bridge):
         route: Route[Any],
         spec: HandlerSpec,
         options: ReadOptions | None,
-        source: Source | None,
         *,
         is_durable: bool,
     ) -> None:
@@ -78,7 +76,7 @@ class HandlerRun(Bridge):
         self._children = self._scope.child("reader")
         if options is not None and is_durable:
             self._events.close(replaced=True)
-            self._stored = store.routes.handle(self._children, route, options, spec, source)
+            self._stored = store.routes.handle(self._children, route, options, spec)
         else:
             self._scope.spawn_threadsafe("handling", self._run)
 
@@ -106,7 +104,7 @@ class HandlerRun(Bridge):
         assert options is not None
         self._events.close(replaced=True)
         self._calls = None
-        stored = self._store.routes.handle(self._children, self.route, options, self._spec, None)
+        stored = self._store.routes.handle(self._children, self.route, options, self._spec)
         stored.handled_live.update(self._events.handled_last)
         self._events.handled_last.clear()
         self._stored = stored
@@ -114,6 +112,8 @@ class HandlerRun(Bridge):
 
     async def _first_contract(self, options: ReadOptions) -> str | None:
         """Return the contract with which the route is stored. It waits for the voters."""
+        if self.route.addr.site is not None:
+            return self.route.contract
         while True:
             try:
                 if await self._store.routes.has_position(self.route, options):

@@ -42,12 +42,24 @@ from meshfold.mesh.protocol.node_queries import (
     ReadPosition,
     RecentRefusals,
 )
-from meshfold.mesh.protocol.traces import NO_TRACE, TRACE, AskTrace, Trace
+from meshfold.mesh.protocol.traces import (
+    NEW_SPANS,
+    NO_TRACE,
+    TRACE,
+    AskNewSpans,
+    AskTrace,
+    NewSpans,
+    Trace,
+    TracedSpan,
+)
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.telemetry import find_trace, spans_of
 from meshfold.security import Identity
 
 __all__ = ("NodeHandlers",)
+
+#: Spans in one answer.
+NEW_SPANS_MAX = 512
 
 
 class NodeHandlers:
@@ -72,6 +84,7 @@ class NodeHandlers:
         responder.serve(LATEST, self._latest)
         responder.serve(WHY, self._why)
         responder.serve(TRACE, self._trace)
+        responder.serve(NEW_SPANS, self._new_spans)
         responder.serve(REFUSALS, self._refusals)
         responder.serve(EXPLAIN, self._explain)
         responder.serve(AUDIT, self._audit)
@@ -113,9 +126,6 @@ class NodeHandlers:
     async def _why(self, sender: Identity, asked: AskWhy) -> Cause:
         sight = self._sight_of_member(sender)
         tree = await self._producers.causes(asked.event, asked.depth)
-        if asked.sites and self._me.is_ours(sender) and not tree.route:
-            # The end of a link passes on the query of another site.
-            tree = await self._producers.complete(tree, asked.depth)
         return filter_causes(tree, sight.may_read)
 
     async def _trace(self, sender: Identity, asked: AskTrace) -> Trace:
@@ -135,6 +145,20 @@ class NodeHandlers:
             record for record in records if record.trace == newest.trace and sight.may_read(record.route)
         )
         return Trace(newest.trace.hex(), newest.event, spans_of(shown, recorder.attributes, self._me.name))
+
+    async def _new_spans(self, sender: Identity, asked: AskNewSpans) -> NewSpans:
+        sight = self._sight_of_member(sender)
+        recorder = self._records.recorder
+        run = self._me.graph.incarnation.hex()
+        place = asked.places.get(run, 0)
+        first, records = recorder.after(place, NEW_SPANS_MAX)
+        spans = [
+            TracedSpan(record.trace.hex(), span)
+            for record in records
+            if sight.may_read(record.route)
+            for span in spans_of([record], recorder.attributes, self._me.name)
+        ]
+        return NewSpans(run, first + len(records), spans, first - place)
 
     async def _audit(self, sender: Identity, asked: AskAudit) -> AuditTail:
         me = self._me

@@ -84,7 +84,6 @@ class _Options(TypedDict, total=False):
     name: str | None
     contract: Literal["at_least_once", "at_most_once"] | None
     since: Literal["first", "last"] | int | datetime | None
-    site: str | None
 
 
 class HandlesEvents(Declares):
@@ -123,7 +122,6 @@ class HandlesEvents(Declares):
         name: str | None = None,
         contract: Literal["at_least_once", "at_most_once"] | None = None,
         since: Literal["first", "last"] | int | datetime | None = None,
-        site: str | None = None,
     ) -> _OnDecorator[Any, Any]:
         """Decorate a function that handles the events of a route. It works before and after the node is entered.
 
@@ -143,7 +141,7 @@ class HandlesEvents(Declares):
         :param linger: how long an event waits for a full batch: seconds, a `timedelta`, or a text such as `200ms`
         :param name: of the position and the dead letters; by default that of the function. With a new name it begins anew
         :param contract: None reads from the store if the route is durable, also if it becomes so later, and else live
-        :param since: where a handler without a saved position begins, and `site` whose route it reads, as for `read`
+        :param since: where a handler without a saved position begins, as for `read`
         :raises WiringError: if an option is invalid, the function is a generator or does not take one argument, or the route has
             a handler or a reader with this name
         :raises GrantDenied: if this node holds no grant with META_READ on the route. Without PAYLOAD_OPEN the handler waits
@@ -154,12 +152,12 @@ class HandlesEvents(Declares):
         check_route(r)
         check_choice("contract", contract or "at_least_once", ("at_least_once", "at_most_once"))
         has_history = contract is None and r.contract in ("at_least_once", "effectively_once")
-        is_durable = has_history or contract == "at_least_once" or (since, site) != (None, None)
+        is_durable = has_history or contract == "at_least_once" or since is not None
 
         def decorate(function: Callable[[Argument], Result]) -> Handler[Argument, Result]:
             spec = HandlerSpec.of(function, name, concurrency, retry, batch, linger)
             is_live = contract == "at_most_once"
-            options = ReadOptions(contract or "at_least_once", None if is_live else spec.name, since, site)
+            options = ReadOptions(contract or "at_least_once", None if is_live else spec.name, since)
             stored = None if is_live else options
             run = self._declare(
                 f"the handler {spec.name}",

@@ -83,7 +83,7 @@ class Hints:
         return route.address not in self._bridges.outgoing
 
     def _is_new(self, route: Route[Any]) -> bool:
-        is_plain = route.addr.layer not in ("internal", "ephemeral") and not route.placeholders
+        is_plain = route.addr.layer not in ("internal", "ephemeral", "site") and not route.placeholders
         return is_plain and route.address not in self._asked and self._is_only_local(route)
 
     def _check_published(self) -> None:
@@ -140,9 +140,6 @@ class Hints:
         answer = await self._find(route)
         similar = answer.similar
         if reader is not self._bridges.incoming.get(route.address):
-            if any(key.startswith(f"{route.address}@") for key in self._bridges.stored):
-                # It reads another site.
-                return
             if (await self._voters.ask_once(DURABLE_STATE, AskState(route.address, None))).state is not None:
                 return
             if answer.is_shared:

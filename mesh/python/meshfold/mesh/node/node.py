@@ -60,7 +60,6 @@ if TYPE_CHECKING:
     from meshfold.mesh.node.replica import ReplicaProcess
     from meshfold.mesh.node.shared_handlers import NodeBeside
     from meshfold.mesh.store.options import ReadOptions
-    from meshfold.mesh.transport import Login
 
 __all__ = ("Node",)
 
@@ -363,11 +362,10 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
         contract: Contract | None = None,
         name: str | None = None,
         since: Literal["first", "last"] | int | datetime | None = None,
-        site: str | None = None,
     ) -> Bridge:
         """Read a route of another node into this graph: whole events with PAYLOAD_OPEN, else their metadata only.
 
-        A route that is declared as durable, the output of a work, and any route with options are read from the store. Others are
+        A route that is declared as durable, the output of a work, a route of another site, and any route with options are read from the store. Others are
         read live, at most once.
         The store is read as fast as this graph gives credit, so attach observers first. The reader gets
         what was stored since this node has had its right. Earlier events need `reads_since`.
@@ -378,9 +376,6 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
         :param name: saves the position in this node's folder; a reader with that name resumes there
         :param since: where a reader without a saved position begins: at the `first` (default) or `last` stored event, at the first
             one with at least this sequence number, or at what the broker stored from this time on
-        :param site: reads the route of that site, as a link has brought it here, and checks the producer's signature. The
-            grants on `link-SITE/OWNER/>` apply. With `SITE@FINGERPRINT` only that mesh's producers are accepted
-        :raises ConfigError: if `site` is not a valid name
         :raises GrantDenied: if this node holds no grant with META_READ on the route
         :raises WiringError: if an option does not fit the contract, this node reads the route with other options, or it reads
             16,384 routes live
@@ -389,26 +384,18 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
         if self._session is not None:
             self._session.presence.hints.look_soon()
         if contract is None:
-            is_plain = (name, since, site) == (None, None, None)
+            is_plain = (name, since) == (None, None)
             if is_plain and not r.is_durable:
                 read_stored = partial(self.read, r, contract="at_least_once")
                 return self._declare(what, lambda session: session.work_outputs.read(r, read_stored))
             contract = r.contract if is_plain and r.contract != "effectively_once" else "at_least_once"
-        if contract == "at_most_once" and (name, since, site) == (None, None, None):
+        if contract == "at_most_once" and (name, since) == (None, None):
             return self._declare(what, lambda session: session.bridge_factory.read(r))
         from meshfold.mesh.store.options import ReadOptions
 
         self._check_contract(contract)
-        options = ReadOptions(contract, name, since, site)
-
-        def start(session: Session) -> Bridge:
-            source = None
-            if site is not None:
-                source = session.site_parts().source(r, site)
-                source.restrict_queries()
-            return session.store.routes.read(r, options, source)
-
-        return self._declare(what, start)
+        options = ReadOptions(contract, name, since)
+        return self._declare(what, lambda session: session.store.routes.read(r, options))
 
     def merge(self, r: Route[T], sites: Sequence[str | None], *, into: Route[T]) -> Bridge:
         """Read the `latest` route `r` of several sites, and publish one value for each key on `into`, in this graph.
@@ -417,10 +404,9 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
         events get the same values, in whichever order they arrived. If another value lost, the result is tainted COHERENCE_CONFLICT,
         and this node's audit log names the losing event. Nothing stored is changed. Changes that follow each other quickly are coalesced.
 
-        :param sites: names as in `read`; None is this site
-        :raises ConfigError: if a name is invalid
+        :param sites: their names; None is this site
         :raises GrantDenied: if this node may not open the route of one of the sites
-        :raises WiringError: if there is no site or one twice, or `into` is `r` or has a merge already
+        :raises WiringError: if a name is invalid, there is no site or one twice, or `into` is `r` or has a merge already
         """
 
         def start(session: Session) -> Bridge:
@@ -429,22 +415,18 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
 
         return self._declare(f"the merge into {into.text}", start)
 
-    async def run_link(
-        self, site: str, *, relay: str | None = None, login: Login | None = None, listen: str | None = None
-    ) -> None:
-        """Carry routes to and from a site until cancelled. This node must be `link-SITE`, entered with `async with`.
+    async def run_links(self) -> None:
+        """Run the links that the rules declare, until cancelled. This node's name must begin with `link-`. Enter it with `async with`.
 
-        Cancelling it or killing the process loses nothing. It waits for the relay, the other site, the broker and the voters;
-        `meshfold link ls` says what it waits for. It writes to the disk in the event loop, so give it a process of its own.
+        Of several such nodes one runs them, and the others stand by. Cancelling it or killing the process loses nothing. It waits
+        for the relay, the other sites, the broker and the voters; `meshfold link ls` says what it waits for. It writes to the
+        disk in the event loop, so give it a process of its own. `MESHFOLD_RELAY_*` name the login at the relay.
 
-        :param relay: a URL instead of the saved one, and `login` the login there
-        :param listen: HOST:PORT on which this end serves the other one itself, in place of a relay
-        :raises ConfigError: if there is no such link, it runs already, or it belongs to another node
-        :raises StoreUnavailable, StoreDamaged: if its journal cannot be used
+        :raises ConfigError: if the node has another name, or these variables are invalid
         """
-        from meshfold.mesh.sites.link import run_link
+        from meshfold.mesh.sites.server import run_links
 
-        await run_link(self._running().site_parts(), self, site, relay=relay, login=login, listen=listen)
+        await run_links(self._running().site_parts(), self, None)
 
     def request(
         self,
@@ -481,7 +463,7 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
         :raises WiringError: if `r` is not a request route, has no fence for the token, or `time` exceeds 64 bits
         """
         timeout = to_seconds(timeout, "timeout")
-        client = self._running().write_client
+        client = self._running().clients.writes
         return self._reply(
             client.request(
                 r,

@@ -29,7 +29,7 @@ from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.protocol.figures import as_version_text
 from meshfold.mesh.protocol.findings import backlog_problems, bridge_problem
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING, FlowTotals, totals_of
-from meshfold.mesh.protocol.link_report import LinkReport
+from meshfold.mesh.protocol.link_summary import LinkSummary
 from meshfold.mesh.protocol.problem import (
     FAILED,
     Problem,
@@ -97,13 +97,13 @@ class Reporter:
         #: by the asker's tag, and the state of its grants
         self._sums: dict[object, _Sums] = {}
         self._host = socket.gethostname()
-        self._link: Callable[[Identity], LinkReport | None] = lambda sender: None
+        self._links: Callable[[Identity], list[LinkSummary]] = lambda sender: []
         #: None until the node has a source or a sink
         self.connectors: ConnectorRuns | None = None
 
-    def show_link(self, section: Callable[[Identity], LinkReport | None]) -> None:
-        """Add the link that this node runs to its reports. `section` gets the asker."""
-        self._link = section
+    def show_links(self, section: Callable[[Identity], list[LinkSummary]]) -> None:
+        """Add the links that this node runs to its reports. `section` gets the asker."""
+        self._links = section
 
     async def own(self, sections: tuple[str, ...]) -> Report:
         """Return the whole report with some sections of rows, for this process. It does not wait for other nodes."""
@@ -169,7 +169,7 @@ class Reporter:
             leads=self._failover.electorate.leads(),
             members=list(self._members()) if asked.members else [],
             voter=voter,
-            link=self._link(sender),
+            links=self._links(sender),
         )
 
     async def _sums_for(self, sender: Identity, sight: GrantedSight) -> _Sums:

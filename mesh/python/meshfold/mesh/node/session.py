@@ -62,6 +62,7 @@ from meshfold.mesh.protocol.invocations import INVOKE
 from meshfold.mesh.protocol.report import REPORT
 from meshfold.mesh.protocol.route_rows import ROWS
 from meshfold.mesh.rpc.clock_check import ClockCheck
+from meshfold.mesh.rpc.link_runner import LinkRunner
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
@@ -120,6 +121,13 @@ class _Presence(NamedTuple):
     hints: Hints
 
 
+class _Clients(NamedTuple):
+    """What asks the owners of routes."""
+
+    writes: WriteClient
+    payloads: PayloadClient
+
+
 class Session:
     """The running parts of one node. Only `Node` knows it; a part gets the objects that it uses.
 
@@ -169,10 +177,13 @@ class Session:
         stages.live.defer(partial(_close_bridges, bridge_scope))
         self.presence = self._create_presence(clock_check)
         self.policy_sync.on_policy(lambda record: bridges.wake())
-        self._create_live_parts(bridge_scope)
+        writes = self._create_live_parts(bridge_scope)
         self.store = self._create_store()
-        payloads = PayloadClient(name, graph, trust, requester, self.presence.discovery, self.store)
+        payloads = PayloadClient(
+            name, graph, trust, requester, self.presence.discovery, self.store, writes.link_runner
+        )
         stages.work.defer(payloads.close)
+        self.clients = _Clients(writes, payloads)
         self.failover = self._create_failover()
         bridges.on_producer_ended(self.failover.producer_ended)
         self._answer_queries()
@@ -243,7 +254,7 @@ class Session:
             clock_check, credentials, contacts, key_relay, heartbeats, receiver, discovery, hints
         )
 
-    def _create_live_parts(self, bridge_scope: Scope) -> None:
+    def _create_live_parts(self, bridge_scope: Scope) -> WriteClient:
         me = self.me
         trust = self.trust
         connection = self.connection
@@ -255,7 +266,7 @@ class Session:
         scope.defer(bridges.freeze_uses)
         MissedFrames(me, trust, connection, scope.child("missed frames"), requester, responder, bridges)
         Resumption(me, trust.directory, connection, scope, requester, responder, bridges)
-        self.write_client = WriteClient(
+        writes = WriteClient(
             me,
             trust,
             connection,
@@ -263,6 +274,7 @@ class Session:
             requester,
             bridges.write_servers,
             discovery.seek_owner,
+            LinkRunner(self.voter_client, discovery.find),
         )
         retained = RetainedClient(scope.child("retained values"), requester, trust.directory)
         RetainedServer(me, trust, responder, bridges)
@@ -281,6 +293,7 @@ class Session:
             self.presence.contacts.audience,
             discovery,
         )
+        return writes
 
     def _create_store(self) -> LazyStore:
         return LazyStore(
@@ -384,6 +397,7 @@ class Session:
             self.requester,
             self.responder,
             seek_owner=self.presence.discovery.seek_owner,
+            link_runner=self.clients.writes.link_runner,
         )
         made = Calls(self.me, self.trust, recorder, self.bridge_factory, self._stages.calls, make_client)
         # Two threads may be the first to ask.
@@ -416,11 +430,7 @@ class Session:
         from meshfold.mesh.node.handler_run import HandlerRun
 
         self.presence.hints.look_soon()
-        source = None
-        if options is not None and options.site is not None:
-            source = self.site_parts().source(route, options.site)
-        else:
-            self.trust.require(Action.META_READ, route)
+        self.trust.require(Action.META_READ, route)
         if options is not None:
             self.store.routes.require_free_name(route, options)
         run = HandlerRun(
@@ -433,7 +443,6 @@ class Session:
             route,
             spec,
             options,
-            source,
             is_durable=is_durable,
         )
         if options is not None:
@@ -453,7 +462,10 @@ class Session:
             self.voter_client,
             self.responder,
             self.store.routes,
-            self.reporter.show_link,
+            lambda: self.calls.client,
+            self.clients.writes,
+            self.clients.payloads,
+            self.reporter.show_links,
         )
 
     def network_host(self) -> NetworkHost:

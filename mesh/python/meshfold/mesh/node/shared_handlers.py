@@ -191,11 +191,10 @@ class SharedHandlers:
         is_durable: bool,
     ) -> Bridge:
         """Declare a handler. Takes and raises what `Session.run_handler` does."""
-        key = f"{spec.name} of {route.text if options is None else options.key_of(route.text)}"
+        key = f"{spec.name} of {route.text}"
         if key in self._handlers:
             raise WiringError(f"there is a handler {key} already", fix="pass another name=", item="name")
-        if options is None or options.site is None:
-            replica.trust.require(Action.META_READ, route)
+        replica.trust.require(Action.META_READ, route)
         finishing = dataclasses.replace(
             spec, function=lambda argument: _Finishing(spec.function(argument), replica.store)
         )

@@ -8,10 +8,11 @@ from typing import Final
 
 from msgspec import structs
 
+from meshfold.mesh.base.durations import duration_text
 from meshfold.mesh.protocol.figures import TEXT_CHARS_MAX
 from meshfold.mesh.protocol.flow_totals import backlogs_of, behind_text, reader_of
 from meshfold.mesh.protocol.leaders import answering_voters, control_of, groups_of
-from meshfold.mesh.protocol.link_report import LinkReport
+from meshfold.mesh.protocol.link_summary import LinkSummary
 from meshfold.mesh.protocol.problem import Problem, ProblemKind
 from meshfold.mesh.protocol.report import Report, SavedTask
 from meshfold.mesh.protocol.route_rows import Rows
@@ -82,8 +83,8 @@ def findings(
         problems += _of_credentials(report)
         problems += _of_losses(report)
         problems += _of_dead_letters(report)
-        if report.link is not None:
-            problems += _of_link(name, report.link)
+        for link in report.links:
+            problems += _of_link(name, link)
     if voters is not None:
         problems += _of_voters(reports, voters)
         problems += _of_versions(reports)
@@ -160,12 +161,29 @@ def _of_credentials(report: Report) -> Iterator[Problem]:
             yield Problem(ProblemKind.ENDING, name, kind, f"{name}: {what} {when}", fix, "warning")
 
 
-def _of_link(name: str, link: LinkReport) -> Iterator[Problem]:
-    """A site that is away is not a problem: its events wait."""
-    for lane in link.routes:
-        if lane.refused:
-            text = f"{name}: link to {link.site}: {lane.route}: {lane.refused}"
-            yield Problem(ProblemKind.LINK, name, lane.route, text, "see `meshfold link ls`")
+def _of_link(name: str, link: LinkSummary) -> Iterator[Problem]:
+    """A site may be away for as long as the rules say: its events wait."""
+    start = f"{name}: the link to {link.site}"
+    fix = f"see `meshfold link show {link.site}`"
+    waiting = link.outgoing.backlog + link.incoming.backlog
+    if link.state in ("waiting", "away"):
+        if link.state == "waiting" and link.reason:
+            yield Problem(ProblemKind.LINK, name, link.site, f"{start} has never worked: {link.reason}", fix)
+        elif link.overdue_s:
+            text = f"{start} has heard nothing for {duration_text(int(link.silent_s) * 1000)}"
+            text += f", and {waiting} events wait" if waiting else ""
+            text += f" ({link.reason})" if link.reason else ""
+            fix = "check that site and its line, or raise `may_be_away` in rules.toml"
+            yield Problem(ProblemKind.LINK, name, link.site, text, fix)
+    elif link.state == "behind":
+        text = f"{start} is behind: {waiting} events wait"
+        yield Problem(ProblemKind.LINK, name, link.site, text, fix, "warning")
+    elif link.state != "current":
+        text = f"{start} is {link.state}" + (f": {link.reason}" if link.reason else "")
+        yield Problem(ProblemKind.LINK, name, link.site, text, fix)
+    if missed := link.outgoing.missed + link.incoming.missed:
+        text = f"{start} has given up {missed} events"
+        yield Problem(ProblemKind.LINK, name, f"{link.site} missed", text, fix, "warning")
 
 
 def _of_dead_letters(report: Report) -> Iterator[Problem]:

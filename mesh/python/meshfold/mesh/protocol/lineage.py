@@ -60,8 +60,6 @@ class AskWhy(Record, frozen=True):
 
     event: str
     depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTH_MAX)] = DEPTH_MAX
-    #: set by the end of a link when it asks its own node for another site: then further sites are asked, too
-    sites: bool = False
 
 
 WHY: Final = Call(

@@ -43,13 +43,14 @@ class SiteBudget(Record, frozen=True):
 
 
 class LinkReport(Record, frozen=True, kw_only=True):
-    """What `meshfold link ls` shows. The figures are sums over all runs."""
+    """What `meshfold link show` shows. The figures are sums over all runs."""
 
     site: Name
-    invitation: Name
+    #: the table of the rules
+    link: Name
     blind: bool
     state: LinkState
-    fingerprint: Name | None
+    fingerprint: Name
     own_fingerprint: Name
     budget_bytes: int | None
     sent_bytes: Figure

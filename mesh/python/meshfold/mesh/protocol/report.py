@@ -14,7 +14,7 @@ from meshfold.mesh.protocol.call import Call, Count, Record
 from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.figures import Counts, ElectionName, Figure, Measure, Name, VersionText
 from meshfold.mesh.protocol.flow_totals import FlowTotals
-from meshfold.mesh.protocol.link_report import LinkReport
+from meshfold.mesh.protocol.link_summary import LinkSummary
 from meshfold.mesh.protocol.problem import Problem
 from meshfold.mesh.protocol.route_rows import Rows
 
@@ -154,7 +154,8 @@ class Report(Record, frozen=True, kw_only=True):
     # Optional sections.
     members: list[MemberRow] = []
     voter: VoterReport | None = None
-    link: LinkReport | None = None
+    #: of the node that runs the links
+    links: Annotated[list[LinkSummary], msgspec.Meta(max_length=1024)] = []
     #: empty in an answer. An asker that wants rows adds their pages
     rows: Rows = msgspec.field(default_factory=Rows)
 

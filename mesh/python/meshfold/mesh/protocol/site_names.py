@@ -1,20 +1,32 @@
-"""The names that another site has in this mesh."""
+"""The names that links and other sites have in this mesh."""
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from meshfold.core import Address, Route, Schema
-from meshfold.core.errors import ConfigError
-from meshfold.core.model.address import TOKEN_BYTES_MAX, escape_token
 
-__all__ = ("LINK_PREFIX", "METADATA", "address_of", "is_mirror", "link_node", "mirror_of")
+__all__ = (
+    "LINKS_ELECTION",
+    "LINK_PREFIX",
+    "METADATA",
+    "MIRRORS",
+    "SPANS",
+    "account_of",
+    "address_of",
+    "is_mirror",
+    "mirror_of",
+)
 
-#: Begins the names of the nodes that link this mesh to other sites.
+#: Begins the names of the nodes that may run the links of this mesh. The one that leads this election does.
 LINK_PREFIX: Final = "link-"
+LINKS_ELECTION: Final = "links"
 #: Behind an address, it names the lane that has only the metadata of that route.
 METADATA: Final = "#metadata"
+#: Where the addresses of the routes that other sites have sent begin.
+MIRRORS: Final = "read.site"
+#: The durable route on which a site sends its spans.
+SPANS: Final = Address.parse("link-spans/trace/spans")
 
 
 def address_of(lane: str) -> str:
@@ -24,31 +36,14 @@ def address_of(lane: str) -> str:
 
 def is_mirror(pattern: str) -> bool:
     """Return whether an address or a pattern is only about what came from another site."""
-    return pattern.startswith(f"read.logical.{LINK_PREFIX}")
-
-
-def link_node(site: str) -> str:
-    """Return the name of the node that runs the link to a site.
-
-    :raises ConfigError: if that is not the name of a site
-    """
-    if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,31}", site):
-        raise ConfigError(
-            f"{site!r} is not the name of a site", fix="use up to 32 of a-z, 0-9 and -", item="site"
-        )
-    return LINK_PREFIX + site
+    return pattern.startswith(f"{MIRRORS}.")
 
 
 def mirror_of(address: Address, site: str) -> Route[bytes]:
-    """Return the route that stores what a site sent of one of its routes. Grants on it decide who may read that.
+    """Return the route that stores what a site sent of one of its routes. A mirror that a site forwards keeps its name."""
+    return Route(address if is_mirror(address.text) else address.at_site(site), Schema.bytes())
 
-    `press-4/oil/bar` of `oslo` is in `link-oslo/press-4/oil_2fbar`. Where that would be too long or ambiguous, the last token is a
-    hash of the address. A mirror that a site forwards keeps its name.
-    """
-    if is_mirror(address.text):
-        return Route(address, Schema.bytes())
-    slash = escape_token("/")
-    stream = address.family + slash + address.stream
-    if len(stream) > TOKEN_BYTES_MAX or stream.count(slash) > 1 or address.short == address.text:
-        stream = address.digest[:16].hex()
-    return Route(Address("read", "logical", link_node(site), address.owner, stream, "meta"), Schema.bytes())
+
+def account_of(address: str, node: str) -> str:
+    """Return whose quota of the store a node uses for a route: its own, or `@SITE` for what another site has sent."""
+    return "@" + address.rpartition(".")[2] if is_mirror(address) else node

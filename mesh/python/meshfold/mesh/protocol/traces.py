@@ -11,7 +11,20 @@ from meshfold.mesh.protocol.call import Call, Record
 from meshfold.mesh.protocol.figures import Figure, Name
 from meshfold.mesh.protocol.lineage import DEPTH_MAX
 
-__all__ = ("NO_TRACE", "TRACE", "AskTrace", "Span", "SpanKind", "SpanLink", "Trace", "merge_spans")
+__all__ = (
+    "NEW_SPANS",
+    "NO_TRACE",
+    "TRACE",
+    "AskNewSpans",
+    "AskTrace",
+    "NewSpans",
+    "Span",
+    "SpanKind",
+    "SpanLink",
+    "Trace",
+    "TracedSpan",
+    "merge_spans",
+)
 
 SpanKind = Literal["PRODUCER", "INTERNAL", "CLIENT", "SERVER", "CONSUMER"]
 #: The kind decides between equal times, so that a cause comes before its effect.
@@ -72,6 +85,35 @@ TRACE: Final = Call(
     repeatable=True,
     changes_mesh=False,
     about_routes=True,
+)
+
+
+class TracedSpan(Record, frozen=True):
+    """A span, with the id of its trace."""
+
+    trace_id: Name
+    span: Span
+
+
+class AskNewSpans(Record, frozen=True):
+    """Asks for the spans that a node has recorded since an earlier answer."""
+
+    #: by `run`, the last `place` of each node
+    places: dict[Name, Figure] = {}
+
+
+class NewSpans(Record, frozen=True):
+    """The next spans of a node. `place` counts all that this run of it has recorded up to the last of them."""
+
+    run: Name
+    place: Figure
+    spans: list[TracedSpan]
+    #: those that it no longer has
+    missed: Figure = 0
+
+
+NEW_SPANS: Final = Call(
+    "new_spans", AskNewSpans, NewSpans, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
 )
 
 

@@ -21,6 +21,7 @@ __all__ = (
 class Vouch(ChangeRequest, frozen=True):
     """The query `site_vouch`. It names a producer of this mesh, or has the voucher of another site."""
 
+    #: the name of the site that the voucher is for
     recipient: bytes
     route: str
     producer: bytes = b""
@@ -52,6 +53,8 @@ class Keys(Record, frozen=True):
 
     keys: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
     refused: str = ""
+    #: entries that were stored after this time must not use it, because its site has revoked the producer
+    revoked_ns: int | None = None
 
     def __repr__(self) -> str:
         return "Keys(REDACTED)"

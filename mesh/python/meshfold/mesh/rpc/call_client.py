@@ -6,11 +6,12 @@ Invariant: a request is sent again only if its function has not run. The server 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
-from meshfold.core import Address
+from meshfold.core import Address, Route, Schema
 from meshfold.core.errors import FrameRejected, TransportTimeout
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.connection import BrokerConnection
@@ -19,6 +20,7 @@ from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.invocations import INVOKE, InvocationOutcome, InvocationRequest, TypedValue
 from meshfold.mesh.rpc.call_route import CallRoute
 from meshfold.mesh.rpc.call_values import ValueReader
+from meshfold.mesh.rpc.link_runner import LinkRunner
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.telemetry import Recorder
@@ -36,6 +38,7 @@ LOOK_S_MAX: Final = 0.1
 _PAUSES_S: Final = {"not_served": 0.5, "busy": 0.05, "late": 0.01}
 #: Calls whose servers are remembered.
 CALLS_MAX: Final = 1024
+_OPAQUE: Final = Schema.bytes()
 
 
 @dataclass(slots=True)
@@ -72,6 +75,8 @@ class _Request:
     server: _Server | None = None
     #: why it has not run so far
     obstacle: str = "no node that can be reached serves it"
+    #: for a call at another site: the node that runs the links
+    runner: Identity | None = None
 
 
 class CallClient:
@@ -91,7 +96,9 @@ class CallClient:
         responder: Responder,
         serves: Callable[[str], bool],
         seek_owner: Callable[[Address], None],
+        link_runner: LinkRunner,
     ) -> None:
+        self._link_runner = link_runner
         self._me = me
         self._trust = trust
         self._connection = connection
@@ -113,7 +120,7 @@ class CallClient:
             if not self._serves(route.request.address):
                 self._trust.require(Action.WRITE_REQUEST, route.request)
             is_granted = self._trust.allows(Action.WRITE_REQUEST, route.request)
-            if is_granted:
+            if is_granted and route.request.addr.site is None:
                 self._seek_owner(route.request.addr)
             end_s = asyncio.get_running_loop().time() + timeout_s
             request = _Request(route, value, traceparent or "", end_s, is_granted)
@@ -126,6 +133,23 @@ class CallClient:
             answer: Answer = _answer_of(outcome, called.answers, request, timeout_s)
             return answer
 
+    async def pass_on(
+        self, address: Address, invocation: InvocationRequest, timeout_s: float, search_s: float
+    ) -> InvocationOutcome:
+        """Make a call for another site, and return its outcome as it is. It waits for an answer without a limit.
+
+        :param search_s: the time to find a server
+        """
+        opaque = Route(address, _OPAQUE)
+        route = CallRoute(opaque, opaque)
+        self._trust.require(Action.WRITE_REQUEST, opaque)
+        self._seek_owner(address)
+        now_s = asyncio.get_running_loop().time()
+        request = _Request(
+            route, invocation.request, invocation.traceparent, now_s + timeout_s, is_granted=True
+        )
+        return await self._outcome(self._called_of(route), request, now_s + search_s)
+
     def _called_of(self, route: CallRoute[Any, Any]) -> _Called:
         key = f"{route.request.address} {id(route.answer.schema)}"
         if key not in self._called:
@@ -134,11 +158,15 @@ class CallClient:
             self._called[key] = _Called(ValueReader(route.answer))
         return self._called[key]
 
-    async def _outcome(self, called: _Called, request: _Request) -> InvocationOutcome:
-        """Return the outcome of the first server that runs the function."""
+    async def _outcome(
+        self, called: _Called, request: _Request, search_end_s: float = math.inf
+    ) -> InvocationOutcome:
+        """Return the outcome of the first server that runs the function, or `not_served` if none has taken it by a time."""
         loop = asyncio.get_running_loop()
         pause_s = LOOK_S_MIN
-        while True:
+        while loop.time() < search_end_s:
+            if (site := request.route.request.addr.site) is not None:
+                await self._find_runner(request, site)
             server = self._choose(called, request, loop.time())
             if server is None:
                 await asyncio.sleep(pause_s)
@@ -153,6 +181,14 @@ class CallClient:
             server.pause_ends_s = loop.time() + _PAUSES_S[state]
             if state == "busy":
                 request.obstacle = f"{server.identity.name} has too many calls"
+        return InvocationOutcome("not_served", 0)
+
+    async def _find_runner(self, request: _Request, site: str) -> None:
+        try:
+            request.runner = await self._link_runner.find()
+            request.obstacle = f"{site} is away, or no node there serves it"
+        except TransportTimeout as error:
+            request.obstacle = error.what
 
     def _choose(self, called: _Called, request: _Request, now_s: float) -> _Server | None:
         """Return the server with the fewest open calls. Equal ones take turns."""
@@ -173,6 +209,12 @@ class CallClient:
     def _servers_of(self, request: _Request) -> list[Identity]:
         """The living nodes that serve a call, may do that, and can be asked now."""
         route = request.route.request
+        if route.addr.site is not None:
+            return (
+                [request.runner]
+                if request.runner is not None and self._connection.transport.connected
+                else []
+            )
         servers = [self._me.identity] if self._serves(route.address) else []
         connection = self._connection
         if request.is_granted and connection.transport.connected and connection.login_current.is_set():

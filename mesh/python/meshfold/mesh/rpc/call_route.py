@@ -7,6 +7,7 @@ from typing import Any, Generic, TypeVar, overload
 
 from meshfold.core import Address, Route, Schema
 from meshfold.core.errors import WiringError
+from meshfold.core.model.address import check_site
 from meshfold.core.model.route import as_schema, path_parts
 
 __all__ = ("CallRoute", "call")
@@ -26,7 +27,18 @@ class CallRoute(Generic[Request, Answer]):
     @property
     def text(self) -> str:
         """`OWNER/FAMILY/NAME`, as the rules have it."""
-        return "/".join(self.request.addr.tokens[2:5])
+        address = self.request.addr
+        return "/".join(address.tokens[2:5]) + ("" if address.site is None else f"@{address.site}")
+
+    def at_site(self, site: str) -> CallRoute[Request, Answer]:
+        """Return this call at another site. It crosses the link with its deadline, and never begins after that.
+
+        >>> call("press/control/stop", None, bool).at_site("oslo")
+        <CallRoute press/control/stop@oslo from none to bool>
+
+        :raises WiringError: if the name is invalid
+        """
+        return CallRoute(self.request.at(self.request.addr.at_site(check_site(site))), self.answer)
 
     def __repr__(self) -> str:
         return f"<CallRoute {self.text} from {self.request.schema.name} to {self.answer.schema.name}>"

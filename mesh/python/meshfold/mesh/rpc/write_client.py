@@ -28,8 +28,11 @@ from meshfold.mesh.base.converters import Converters, sent_description
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.protocol.invocations import TIMEOUT_S_MAX, TypedValue
+from meshfold.mesh.protocol.links import SITE_WRITE, SiteWrite, SiteWritten
 from meshfold.mesh.protocol.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES_MAX, Write
 from meshfold.mesh.protocol.writes import WriteOutcome, WriteState
+from meshfold.mesh.rpc.link_runner import LinkRunner
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.security import Identity
@@ -83,7 +86,7 @@ def check_request_route(r: Route[Any]) -> None:
 
     :raises WiringError: if it does not
     """
-    if r.addr.variant != "request":
+    if r.addr.at_home.variant != "request":
         raise WiringError(
             f"{r.text} takes no write requests",
             fix='make it with plane="write", variant="request", as `WriteBinding.logical` does',
@@ -107,7 +110,9 @@ class WriteClient:
         requester: Requester,
         write_servers: Mapping[str, WriteServer],
         seek_owner: Callable[[Address], None],
+        link_runner: LinkRunner,
     ) -> None:
+        self.link_runner = link_runner
         self._me = me
         self._trust = trust
         self._connection = connection
@@ -153,10 +158,62 @@ class WriteClient:
             proof=b"" if token is None else token.proof,
         )
         me = self._me
+        if r.addr.site is not None:
+            written = await self._ask_site(r, write, timeout_s, node)
+            return _read(r, written.outcome, f"{written.owner}@{r.addr.site}")
         server = self._write_servers.get(r.address)
         if server is not None and not server.closed and node in (None, me.identity.name):
             outcome = server.take(me.identity, write)
-            return _read(r, outcome if isinstance(outcome, WriteOutcome) else await outcome, me.identity)
+            return _read(r, outcome if isinstance(outcome, WriteOutcome) else await outcome, me.identity.name)
+        written = await self._ask_owner(r, write, timeout_s, node)
+        return _read(r, written.outcome, written.owner)
+
+    async def _ask_site(self, r: Route[Any], write: Write, timeout_s: float, node: str | None) -> SiteWritten:
+        if write.token or r.placeholders or timeout_s > TIMEOUT_S_MAX:
+            what = "a request to another site names one site, has no token, and takes at most an hour"
+            raise WiringError(what, item=r.text)
+        self._trust.require(Action.WRITE_REQUEST, r)
+        end_s = self._scope.loop.time() + timeout_s
+        runner = await self.link_runner.find()
+        left_s = max(0.0, end_s - self._scope.loop.time())
+        request = SiteWrite(
+            address=r.address,
+            value=TypedValue(write.value, write.schema, write.description),
+            key=write.key,
+            time=write.time,
+            correlation=write.correlation,
+            parents=write.parents,
+            node=node,
+            left_s=left_s,
+            deadline_ms=self._me.clock.now_ms() + int(1000 * left_s),
+        )
+        return await self._requester.ask(runner, SITE_WRITE, request, left_s + 1)
+
+    def _within(self, write: Write, seconds: float) -> Write:
+        return structs.replace(
+            write, within_s=seconds, deadline_ms=self._me.clock.now_ms() + int(1000 * seconds)
+        )
+
+    async def pass_on(self, address: Address, request: SiteWrite, timeout_s: float) -> SiteWritten:
+        """Make a request for another site. The owner does not take it after the time. Raises as `request`."""
+        write = Write(
+            schema=request.value.schema_id,
+            value=request.value.data,
+            description=request.value.description,
+            wait_s=timeout_s * OWNER_SHARE,
+            grants=[grant.raw for grant in self._me.grants.values()],
+            key=request.key,
+            time=request.time,
+            correlation=request.correlation,
+            parents=request.parents,
+        )
+        route = Route(address, Schema.bytes())
+        return await self._ask_owner(route, self._within(write, timeout_s), timeout_s, request.node)
+
+    async def _ask_owner(
+        self, r: Route[Any], write: Write, timeout_s: float, node: str | None
+    ) -> SiteWritten:
+        me = self._me
         self._trust.require(Action.WRITE_REQUEST, r)
         self._seek_owner(r.addr)
         owners = self._owners(r, node)
@@ -167,6 +224,7 @@ class WriteClient:
             timeout_s = max(0.0, end - self._scope.loop.time())
             grants = [grant.raw for grant in me.grants.values()]
             write = structs.replace(write, wait_s=timeout_s * OWNER_SHARE, grants=grants)
+            write = write if write.within_s is None else self._within(write, timeout_s)
         if len(owners) > 1:
             raise ConfigError(
                 f"{', '.join(sorted(owner.name for owner in owners))} all answer for {r.text}",
@@ -175,7 +233,7 @@ class WriteClient:
             )
         subject = self._connection.subjects.route("w", r.addr)
         document = await self._requester.send(owners[0], write, subject, timeout_s)
-        return _read(r, _decode(document, owners[0]), owners[0])
+        return SiteWritten(_decode(document, owners[0]), owners[0].name)
 
     async def _wait_for_owners(self, r: Route[Any], node: str | None, end: float) -> list[Identity]:
         """Return the owners, after all earlier requests for the route have got them."""
@@ -230,11 +288,11 @@ def _decode(document: msgspec.Raw, owner: Identity) -> WriteOutcome:
         raise FrameRejected("format", f"{owner.name} answers a request with what is none") from None
 
 
-def _read(r: Route[T], outcome: WriteOutcome, owner: Identity) -> WriteAnswer[T]:
+def _read(r: Route[T], outcome: WriteOutcome, owner: str) -> WriteAnswer[T]:
     try:
-        return WriteAnswer(outcome.write, owner.name, outcome.state, _reported(r, outcome))
+        return WriteAnswer(outcome.write, owner, outcome.state, _reported(r, outcome))
     except (SchemaMismatch, DecodeError) as error:
-        return WriteAnswer(outcome.write, owner.name, outcome.state, None, error)
+        return WriteAnswer(outcome.write, owner, outcome.state, None, error)
 
 
 def _reported(r: Route[Any], outcome: WriteOutcome) -> Any:

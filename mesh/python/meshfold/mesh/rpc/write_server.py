@@ -20,12 +20,15 @@ from functools import partial
 from time import perf_counter
 from typing import Any, Final, NamedTuple
 
+from msgspec import structs
+
 from meshfold.consensus import Fence, Token
 from meshfold.core import Event, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import (
     Fenced,
     MeshfoldError,
+    TransportTimeout,
     WiringError,
 )
 from meshfold.core.model.registry import Action, FrameKind
@@ -143,6 +146,9 @@ class WriteServer:
         :raises WouldBlock: if there is no credit for the event
         """
         device = self._device
+        if write.within_s is not None:
+            arrived_ms = self._me.clock.now_ms() + int(1000 * write.within_s)
+            write = structs.replace(write, deadline_ms=min(arrived_ms, write.deadline_ms or arrived_ms))
         # A fence waits for its disk, and for other processes.
         if self._quick < QUICK_MIN or device.queued or self._fence is not None or write.token:
             device.queued += 1
@@ -200,6 +206,9 @@ class WriteServer:
             return self._publish(write)
 
     def _publish(self, write: Write) -> Event[Any]:
+        if write.deadline_ms is not None and self._me.clock.now_ms() >= write.deadline_ms:
+            what = f"the request for {self._route.text} has come after its deadline, and was not taken"
+            raise TransportTimeout(what, subject=self._route.text, may_have_run=False)
         begun_s = perf_counter()
         try:
             value = self._converters.find(write.schema, write.description)(write.value)

@@ -2,41 +2,32 @@
 
 from __future__ import annotations
 
-import contextlib
-import difflib
 import re
 import tomllib
-from collections.abc import Collection, Generator
 from dataclasses import replace
 from datetime import UTC, date, datetime
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final
 
-from meshfold.core.errors import ConfigError, WiringError
+from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.durations import parse_duration
 from meshfold.mesh.base.sizes import parse_size
 from meshfold.mesh.rules.checks import CHECKED_VERBS, check_can, check_cannot, may_be_one_node
-from meshfold.mesh.rules.lines import Place, line_of
+from meshfold.mesh.rules.document import Document, choices
+from meshfold.mesh.rules.lines import Place
+from meshfold.mesh.rules.link_parser import parse_link
 from meshfold.mesh.rules.reserved_names import refuse_reserved_name
 from meshfold.mesh.rules.roles import MeshRules, Right, Role
 from meshfold.mesh.rules.verbs import VERBS
 
 __all__ = ("RULES_BYTES_MAX", "parse_rules")
 
-T = TypeVar("T")
 
 RULES_BYTES_MAX: Final = 64 * 1024
 #: The subjects in the login of one node may take so many bytes for its roles. A NATS server refuses a much longer login.
 LOGIN_BYTES_MAX: Final = 28 * 1024
 DORMANT_S_MAX: Final = 100 * 366 * 86_400.0
 _ROLE_KEYS: Final = (*VERBS, "admin", "reads_since", "until", "store", "dormant_after")
-_KINDS: Final[dict[type, str]] = {
-    dict: "a table",
-    list: 'a list, such as ["a", "b"]',
-    str: "a text in quotes",
-    bool: "true or false",
-    date: "a date without quotes, such as 2027-03-01",
-}
 
 
 def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
@@ -58,71 +49,41 @@ def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
     return _Parser(text, source).rules(document)
 
 
-class _Parser:
-    def __init__(self, text: str, source: str) -> None:
-        self._text = text
-        self._source = source
-
-    def _error(self, place: Place, what: str, fix: str = "") -> ConfigError:
-        return ConfigError(f"{self._source}:{line_of(self._text, place)}: {what}", fix=fix, item=self._source)
-
-    @contextlib.contextmanager
-    def _at(self, place: Place) -> Generator[None]:
-        """Add the line to the errors of a block."""
-        try:
-            yield
-        except (ConfigError, WiringError) as error:
-            raise self._error(place, error.what, error.fix) from None
-
-    def _typed(self, place: Place, value: object, kind: type[T]) -> T:
-        if not isinstance(value, kind):
-            name = next(step for step in reversed(place) if isinstance(step, str))
-            subject = name if isinstance(place[-1], str) else f"each item of {name}"
-            raise self._error(place, f"{subject} has to be {_KINDS[kind]}")
-        return value
-
-    def _table(self, place: Place, value: object, keys: Collection[str] | None = None) -> dict[str, Any]:
-        table = cast("dict[str, Any]", self._typed(place, value, dict))
-        for key in table:
-            if keys is not None and key not in keys:
-                raise self._error((*place, key), f"{key!r} is not known here", _choices(key, keys))
-        return table
-
-    def _items(self, place: Place, value: object) -> list[tuple[Place, object]]:
-        items = cast("list[object]", self._typed(place, value, list))
-        return [((*place, index), item) for index, item in enumerate(items)]
-
+class _Parser(Document):
     def rules(self, document: dict[str, Any]) -> MeshRules:
-        self._table((), document, ("roles", "nodes", "checks"))
-        tables = self._table(("roles",), document.get("roles", {}))
-        nodes = self._table(("nodes",), document.get("nodes", {}), tables)
+        self.table((), document, ("roles", "nodes", "links", "checks"))
+        tables = self.table(("roles",), document.get("roles", {}))
+        nodes = self.table(("nodes",), document.get("nodes", {}), tables)
         roles = (self._role(name, table, nodes.get(name, [])) for name, table in tables.items())
-        rules = MeshRules(self._text, tuple(roles))
+        links = self.table(("links",), document.get("links", {}))
+        rules = MeshRules(
+            self._text, tuple(roles), links=tuple(parse_link(self, *link) for link in links.items())
+        )
         self._check_sizes(rules)
         notes = [f"no node has the role {role.name}" for role in rules.roles if not role.nodes]
-        for place, check in self._items(("checks",), document.get("checks", [])):
+        for place, check in self.items(("checks",), document.get("checks", [])):
             notes += self._check(rules, place, check)
         return replace(rules, notes=tuple(dict.fromkeys(notes)))
 
     def _role(self, name: str, value: object, nodes: object) -> Role:
         place = ("roles", name)
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,48}", name):
-            raise self._error(place, f"{name!r} cannot be the name of a role", "use letters, digits, - and _")
-        table = self._table(place, value, _ROLE_KEYS)
+            raise self.error(place, f"{name!r} cannot be the name of a role", "use letters, digits, - and _")
+        table = self.table(place, value, _ROLE_KEYS)
         rights = [
-            self._right(at, Right(verb, self._typed(at, target, str)))
+            self._right(at, Right(verb, self.typed(at, target, str)))
             for verb in VERBS
-            for at, target in self._items((*place, verb), table.get(verb, []))
+            for at, target in self.items((*place, verb), table.get(verb, []))
         ]
         if "reads_since" in table and not table.get("reads"):
-            raise self._error(
+            raise self.error(
                 (*place, "reads_since"), "reads_since is about the routes of `reads`, and there are none"
             )
         return Role(
             name,
             tuple(rights),
-            tuple(self._node(at, node) for at, node in self._items(("nodes", name), nodes)),
-            admin=self._typed((*place, "admin"), table.get("admin", False), bool),
+            tuple(self._node(at, node) for at, node in self.items(("nodes", name), nodes)),
+            admin=self.typed((*place, "admin"), table.get("admin", False), bool),
             reads_since_ms=self._time_ms((*place, "reads_since"), table.get("reads_since")),
             until_ms=self._time_ms((*place, "until"), table.get("until")),
             store_bytes=self._size_bytes((*place, "store"), table.get("store")),
@@ -130,19 +91,19 @@ class _Parser:
         )
 
     def _right(self, place: Place, right: Right) -> Right:
-        with self._at(place):
+        with self.at(place):
             right.capabilities("self")
         if right.verb in ("runs", "consumes", "leads") and "{self}" in right.target:
-            raise self._error(place, "{self} can only be a part of a route", "write the name")
+            raise self.error(place, "{self} can only be a part of a route", "write the name")
         return right
 
     def _node(self, place: Place, value: object) -> str:
-        name = self._typed(place, value, str)
+        name = self.typed(place, value, str)
         if not re.fullmatch(r"[a-z0-9*-]{1,48}", name):
-            raise self._error(
+            raise self.error(
                 place, f"{name!r} cannot be a node's name", "use a-z, 0-9 and -, and * for any of them"
             )
-        with self._at(place):
+        with self.at(place):
             refuse_reserved_name(name)
         return name
 
@@ -150,22 +111,22 @@ class _Parser:
         """A date means its beginning. Without a time zone, it is in UTC."""
         if value is None:
             return None
-        day = self._typed(place, value, date)
+        day = self.typed(place, value, date)
         moment = day if isinstance(day, datetime) else datetime(day.year, day.month, day.day, tzinfo=UTC)
         return max(0, int(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000))
 
     def _size_bytes(self, place: Place, value: object) -> int | None:
         if value is None:
             return None
-        text = self._typed(place, value, str)
-        with self._at(place):
+        text = self.typed(place, value, str)
+        with self.at(place):
             return parse_size(text)
 
     def _duration_ms(self, place: Place, value: object) -> int | None:
         if value is None:
             return None
-        text = self._typed(place, value, str)
-        with self._at(place):
+        text = self.typed(place, value, str)
+        with self.at(place):
             return int(parse_duration(text, str(place[-1]), most_s=DORMANT_S_MAX) * 1000)
 
     def _check_sizes(self, rules: MeshRules) -> None:
@@ -187,7 +148,7 @@ class _Parser:
                     }
                     roles = [other for other in roles if other in globs]
                 if sum(sizes[other] for other in roles) > LOGIN_BYTES_MAX:
-                    raise self._error(
+                    raise self.error(
                         ("nodes", role.name, index),
                         f"{name} would have more rights than fit into a login, from {', '.join(roles)}",
                         "name several routes at once, with * or >",
@@ -195,32 +156,25 @@ class _Parser:
 
     def _check(self, rules: MeshRules, place: Place, value: object) -> list[str]:
         """Run one check, and return its notes."""
-        table = self._table(place, value, ("role", "can", "cannot"))
+        table = self.table(place, value, ("role", "can", "cannot"))
         if "role" not in table or len(table) == 1:
-            raise self._error(place, "a check needs `role`, and `can` or `cannot`")
+            raise self.error(place, "a check needs `role`, and `can` or `cannot`")
         roles = {role.name: role for role in rules.roles}
-        name = self._typed((*place, "role"), table["role"], str)
+        name = self.typed((*place, "role"), table["role"], str)
         if name not in roles:
-            raise self._error((*place, "role"), f"there is no role {name!r}", _choices(name, roles))
+            raise self.error((*place, "role"), f"there is no role {name!r}", choices(name, roles))
         notes: list[str] = []
         for kind, check in (("can", check_can), ("cannot", check_cannot)):
-            for verb, target in self._table((*place, kind), table.get(kind, {}), CHECKED_VERBS).items():
+            for verb, target in self.table((*place, kind), table.get(kind, {}), CHECKED_VERBS).items():
                 at = (*place, kind, verb)
-                right = self._right(at, Right(CHECKED_VERBS[verb], self._typed(at, target, str)))
+                right = self._right(at, Right(CHECKED_VERBS[verb], self.typed(at, target, str)))
                 for finding in check(rules, roles[name], right):
                     claim = f"{name} {kind} {verb} {target}"
                     if finding.fails:
-                        raise self._error(at, f"the check that {claim} fails: {finding.text}")
+                        raise self.error(at, f"the check that {claim} fails: {finding.text}")
                     of_whom = " of any node" if kind == "cannot" else ""
                     notes.append(f"{claim}{of_whom}, but {finding.text}")
         return notes
-
-
-def _choices(wrong: str, known: Collection[str]) -> str:
-    close = difflib.get_close_matches(wrong, known, n=1)
-    if close:
-        return f"did you mean {close[0]}?"
-    return f"use one of {', '.join(known)}" if known else "define it under [roles]"
 
 
 def _login_bytes(role: Role) -> int:

@@ -13,7 +13,7 @@ __all__ = ("RESERVED_NAMES", "refuse_reserved_name")
 RESERVED_NAMES: Final = {
     "work": "the state of all work",
     "elections": "all elections",
-    "invitations": "the invitations of all links",
+    "invitations": "the marks of the grants of links",
 }
 
 

@@ -11,8 +11,10 @@ from typing import Final, NamedTuple
 from meshfold.core import escape_token
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.durations import duration_text
+from meshfold.mesh.protocol.link_table import LinkTable
 from meshfold.mesh.protocol.replicas import member_of
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
+from meshfold.mesh.rules.links import CARRYING, carrying_rights, link_phrases, serving_rights
 from meshfold.mesh.rules.verbs import ADMIN, SELF, Verb, capabilities_of
 from meshfold.security.capability import Capability, covers
 from meshfold.security.caveat import Caveat, CaveatKind
@@ -107,6 +109,14 @@ class MeshRules:
     roles: tuple[Role, ...] = ()
     #: what is valid, but may not be meant
     notes: tuple[str, ...] = ()
+    links: tuple[LinkTable, ...] = ()
+
+    def link(self, name: str) -> LinkTable | None:
+        """The table of `[links]` with a name."""
+        return next((table for table in self.links if table.name == name), None)
+
+    def _links_of(self, node: str) -> tuple[LinkTable, ...]:
+        return self.links if node.startswith(LINK_PREFIX) else ()
 
     def roles_of(self, node: str) -> list[Role]:
         """The roles of a node, also those that have ended. A replica has those of its member."""
@@ -131,16 +141,21 @@ class MeshRules:
         by_end: dict[int | None, list[Capability]] = {}
         for role in self.roles_at(node, now_ms):
             by_end.setdefault(role.until_ms, []).extend(role.capabilities(member_of(node)))
+        links = self._links_of(node)
+        by_end.setdefault(None, []).extend(right for table in links for right in serving_rights(table))
+        carrying = _widest(right for table in links for right in carrying_rights(table))
         return [
             GrantedRights(capabilities, until_ms)
             for until_ms, allowed in by_end.items()
             for capabilities in _in_grants(_widest(allowed))
-        ]
+        ] + [GrantedRights((*rights, CARRYING), None) for rights in _in_grants(carrying, CAPS_MAX - 1)]
 
     def phrases_of(self, node: str, now_ms: int) -> list[str]:
         """What the roles of a node give it, in words."""
         roles = self.roles_at(node, now_ms)
-        return list(dict.fromkeys(phrase for role in roles for phrase in role.phrases()))
+        phrases = [phrase for role in roles for phrase in role.phrases()]
+        phrases += (phrase for table in self._links_of(node) for phrase in link_phrases(table))
+        return list(dict.fromkeys(phrases))
 
     def store_bytes(self, node: str, now_ms: int) -> int | None:
         """The largest `store` of a node's roles that have not ended; None if none has one."""
@@ -174,13 +189,13 @@ def _widest(capabilities: Iterable[Capability]) -> list[Capability]:
     ]
 
 
-def _in_grants(capabilities: Iterable[Capability]) -> list[tuple[Capability, ...]]:
+def _in_grants(capabilities: Iterable[Capability], most: int = CAPS_MAX) -> list[tuple[Capability, ...]]:
     """Divide capabilities among as few grants as hold them."""
     grants: list[list[Capability]] = []
     size_bytes = 0
     for capability in capabilities:
         size_bytes += len(capability.pattern)
-        if not grants or len(grants[-1]) == CAPS_MAX or size_bytes > PATTERN_BYTES_MAX:
+        if not grants or len(grants[-1]) == most or size_bytes > PATTERN_BYTES_MAX:
             grants.append([])
             size_bytes = len(capability.pattern)
         grants[-1].append(capability)

@@ -6,11 +6,13 @@ chosen a plane or a layer is written in full, as Meshfold prints it.
 
 from __future__ import annotations
 
+import re
 from typing import Final, Literal
 
 from meshfold.consensus import check_name, election_address
 from meshfold.core import escape_token, unescape_token
 from meshfold.core.errors import FrameRejected, WiringError
+from meshfold.core.model.address import check_site
 from meshfold.core.model.registry import LAYERS, PLANES, Action
 from meshfold.mesh.rules.reserved_names import RESERVED_NAMES
 from meshfold.security.capability import Capability, check_pattern
@@ -18,12 +20,15 @@ from meshfold.security.capability import Capability, check_pattern
 __all__ = (
     "ADMIN",
     "CALLS",
+    "EVENTS",
     "READING",
+    "REQUESTS",
     "SELF",
     "VERBS",
     "Verb",
     "advice",
     "capabilities_of",
+    "full_pattern",
     "route_pattern",
     "spell",
 )
@@ -72,8 +77,13 @@ def capabilities_of(verb: Verb, target: str) -> tuple[Capability, ...]:
     if verb in ("runs", "consumes"):
         pattern = f"{_WORK}.>" if target == "*" else f"{_WORK}.{escape_token(check_name(target))}.>"
         return (Capability(_OWNING if verb == "runs" else Action.WRITE_REQUEST, pattern),)
+    if "@" in target:
+        if verb not in ("reads", "calls"):
+            raise WiringError(f"`{verb}` cannot name a route of another site", item=target)
+        usual = (entry for entry in _ON_ROUTES[verb] if entry[1] != SHADOWS)
+        return tuple(Capability(actions, route_pattern(target, start)) for actions, start in usual)
     if "." in target and "/" not in target:
-        return (Capability(_ON_ROUTES[verb][0][0], _full_pattern(target)),)
+        return (Capability(_ON_ROUTES[verb][0][0], full_pattern(target)),)
     rights = [Capability(actions, route_pattern(target, start)) for actions, start in _ON_ROUTES[verb]]
     owner, _, rest = target.partition("/")
     if verb in ("publishes", "reads") and rest == ">" and owner not in (*RESERVED_NAMES, "*"):
@@ -82,11 +92,12 @@ def capabilities_of(verb: Verb, target: str) -> tuple[Capability, ...]:
 
 
 def route_pattern(route: str, start: str = EVENTS) -> str:
-    """Return the pattern of a route as users write it. It covers all variants of the route.
+    """Return the pattern of a route as users write it. It covers all variants of the route. `@SITE` or `@*` may follow it.
 
     :raises WiringError: if the text is no such route
     """
-    parts = route.split("/")
+    path, at, site = route.partition("@")
+    parts = path.split("/")
     if len(parts) > 3 or (len(parts) < 3 and parts[-1] != ">"):
         raise WiringError(f"{route!r} is not a route", fix=_ROUTE_FIX, item=route)
     if parts[-1] == ">":
@@ -96,6 +107,10 @@ def route_pattern(route: str, start: str = EVENTS) -> str:
             _check_part(part, route)
     while parts and parts[-1] == "*":
         parts.pop()
+    if at:
+        start = f"{start.partition('.')[0]}.site"
+    if at and site != "*":
+        return ".".join((start, *parts, *"*" * (3 - len(parts)), check_site(site)))
     return ".".join((start, *parts, ">"))
 
 
@@ -109,7 +124,7 @@ def _check_part(part: str, route: str) -> None:
         raise WiringError(f"{part!r} cannot be a part of the route {route!r}", fix=fix, item=route) from None
 
 
-def _full_pattern(text: str) -> str:
+def full_pattern(text: str) -> str:
     """Check an address, or the beginning of one, with plane and layer."""
     try:
         check_pattern(text)
@@ -130,6 +145,12 @@ def _full_pattern(text: str) -> str:
 def spell(pattern: str) -> str:
     """Return a pattern or an address as users write it, if they can."""
     tokens = pattern.split(".")
+    if tokens[1:2] == ["site"]:
+        parts = [token for token in tokens[2:5] if token != ">"]
+        while parts and parts[-1] == "*":
+            parts.pop()
+        site = tokens[5] if len(tokens) == 6 and tokens[5] != ">" else "*"
+        return f"{'/'.join(parts if len(parts) == 3 else (*parts, '>'))}@{site}"
     if ".".join(tokens[:2]) in (EVENTS, REQUESTS, SHADOWS, CALLS):
         return "/".join(tokens[2:5])
     if pattern.startswith("state.internal.") and pattern.endswith(_APP_KEYS):
@@ -154,7 +175,7 @@ def _line_for(action: Action, pattern: str, election: str) -> str:
         work = pattern.split(".")[3]
         verb = "consumes" if action is Action.WRITE_REQUEST else "runs"
         return f'{verb} = ["{"*" if work == ">" else unescape_token(work)}"]'
-    route = spell(pattern) or "OWNER/FAMILY/STREAM"
+    route = spell(re.sub(r"_7b\w+_7d", "*", pattern)) or "OWNER/FAMILY/STREAM"
     if action is Action.OWN:
         verb = "serves" if pattern.startswith((REQUESTS, SHADOWS, CALLS)) else "publishes"
         return f'{verb} = ["{route}"]'

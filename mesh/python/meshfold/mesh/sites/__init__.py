@@ -1,8 +1,7 @@
 """Links between meshes. README.md has the terms and the rules."""
 
 from meshfold.mesh.sites.folder import LinkFolder
-from meshfold.mesh.sites.invitation import invite, join
 from meshfold.mesh.sites.report import status, verify
 from meshfold.mesh.sites.rules import Budget, Rules
 
-__all__ = ("Budget", "LinkFolder", "Rules", "invite", "join", "status", "verify")
+__all__ = ("Budget", "LinkFolder", "Rules", "status", "verify")

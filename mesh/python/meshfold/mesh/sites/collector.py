@@ -13,22 +13,21 @@ from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.sealing import Sealing
-from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
+from meshfold.mesh.protocol.site_names import is_mirror, mirror_of
 from meshfold.mesh.protocol.store import Following
 from meshfold.mesh.protocol.vouchers import Vouch
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.sites.messages import encode, events_of
-from meshfold.mesh.sites.mirror import unwrap
-from meshfold.mesh.sites.vouchers import Vouchers
 from meshfold.mesh.store import Position
 from meshfold.mesh.store.entry_reader import StreamMessage
 from meshfold.mesh.store.frames import StoredFrame, StoredFrames
 from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.mirrored import unwrap
 from meshfold.mesh.store.missing import MissingEvents
 from meshfold.mesh.store.numbering import Numbering
 from meshfold.mesh.store.position import Passed
+from meshfold.mesh.store.vouchers import Vouchers
 from meshfold.security import Header
 from meshfold.security.epochs import unpack_vector
 
@@ -61,13 +60,12 @@ def first_place(route: Route[Any], *, is_new: bool) -> bytes:
 class Collector:
     """Collects the frames of one route. After an error or a cancellation, make a new one from the last `place`.
 
-    :param recipient: the record of the other site's voters
+    :param recipient: the name of the other site
     :param peer: the fingerprint of the other site, whose own frames are not sent back
     """
 
     def __init__(
         self,
-        me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,
         refusals: Refusals,
@@ -80,7 +78,6 @@ class Collector:
     ) -> None:
         self._place = msgspec.msgpack.decode(place, type=_Place) if place else _Place()
         position = self._place.store
-        self._me = me
         self._trust = trust
         self._sealing = sealing
         self._refusals = refusals
@@ -136,7 +133,7 @@ class Collector:
                 self._missing.reach(self._route)
 
     async def _take(self, stored: StoredFrame) -> None:
-        entry, route, frame = stored
+        entry, route, frame, _ = stored
         self._trust.require(Action.REPLAY_READ, route)
         opener = self._sealing.opener
         header = Header.parse(frame)
@@ -145,19 +142,10 @@ class Collector:
             writer = await self._log.proofs.writer(route.addr, tag, header.incarnation, entry)
             opener.verify_stored(route.addr, frame, writer, route.secrecy)
             self._found.append((b"", frame))
-        elif (
-            tag != self._me.identity.tag
-            and (batch := await self._log.opener.take(stored, Action.REPLAY_READ, self._numbering))
-            is not None
-        ):
-            mirrored = unwrap(batch)
+        elif (batch := await self._log.opener.take(stored, Action.REPLAY_READ, self._numbering)) is not None:
+            mirrored = unwrap(batch.meta, batch.payload)
             voucher = self._vouchers.check(mirrored.voucher)
-            if mirrored.fingerprint not in ("", voucher.fingerprint):
-                raise FrameRejected("cluster", "the voucher is not from the site that sent it")
-            if (
-                mirror_of(voucher.address, route.addr.owner.removeprefix(LINK_PREFIX)).address
-                != route.address
-            ):
+            if mirror_of(voucher.address, route.addr.variant).address != route.address:
                 raise FrameRejected("route", "the voucher is about another route")
             for inner in mirrored.frames if voucher.fingerprint != self._peer else ():
                 header, _ = opener.verify_stored(voucher.address, inner, voucher.producer, "none")

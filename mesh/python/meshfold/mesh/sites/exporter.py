@@ -41,7 +41,7 @@ UNREAD_INTERVALS: Final = 30
 
 
 class LaneExporter:
-    """One lane that leaves. The ends must have met.
+    """One lane that leaves.
 
     :param collector: creates a `Collector` from its last four arguments
     """
@@ -65,6 +65,8 @@ class LaneExporter:
         self._settings = settings
         self._rules = settings.rules
         lane.place = lane.place or first_place(route, is_new=selects(journal.totals.listed, route.address))
+        #: when the lane last had all that was stored, by the clock of the event loop
+        self.caught_up_s = 0.0
 
     def _waits_in_store(self) -> bool:
         """Whether new values are left in the store, where snapshots replace them by newer ones."""
@@ -83,8 +85,7 @@ class LaneExporter:
         lane = self._lane
         rules = self._rules
         settings = self._settings
-        assert settings.theirs is not None
-        peer = settings.their_voters, settings.theirs.fingerprint
+        peer = settings.site.encode(), settings.theirs.fingerprint
         if self._waits_in_store():
             return
         while True:
@@ -139,6 +140,8 @@ class LaneExporter:
             lane.place = collector.place
             lane.skipped = skipped
         lane.unread = 0 if collector.caught_up else max(0, lane.unread - (lane.head.events - events))
+        if collector.caught_up:
+            self.caught_up_s = collector.entries.heard_at
         if collected or collector.caught_up:
             working()
 

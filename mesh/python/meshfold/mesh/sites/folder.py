@@ -1,4 +1,7 @@
-"""`LinkFolder`: the files of one end of a link, in `links/SITE` of a state folder."""
+"""`LinkFolder`: the files of one end of a link, in `links/SITE` of a state folder.
+
+Nothing in it is secret or has to be saved. The voters know the link, and a journal is filled again.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,14 @@ from typing import Final
 
 import msgspec
 
-from meshfold.core.errors import ConfigError, FrameRejected
+from meshfold.core.errors import ConfigError
 from meshfold.core.formats import Format
+from meshfold.core.model.address import check_site
 from meshfold.mesh.base.files import read_named, write_private
 from meshfold.mesh.base.folders import FolderLock
-from meshfold.mesh.protocol.site_names import link_node
-from meshfold.mesh.sites.rules import Rules
-from meshfold.security.recipient import Recipient
+from meshfold.mesh.protocol.link_table import for_site
+from meshfold.mesh.protocol.links import LinkedSite, PlannedLink
+from meshfold.mesh.sites.rules import Budget, Rules
 from meshfold.security.tunnel import Card
 
 __all__ = ("LinkFolder", "LinkSettings")
@@ -26,43 +30,46 @@ FILE: Final = "link.json"
 FILE_BYTES_MAX: Final = 1024 * 1024
 
 
-class LinkSettings(msgspec.Struct, forbid_unknown_fields=True):
-    """The content of `link.json`."""
+class LinkSettings(msgspec.Struct, frozen=True):
+    """What an end runs with. It leaves a copy in `link.json`, with which its journal can be checked while it does not run."""
 
-    relay: str
+    site: str
+    #: the table of the rules
+    link: str
     rules: Rules
-    secret: bytes
     ours: Card
-    #: None until the invited site has connected
-    theirs: Card | None
-    #: when the invitation ends; None at the site that was invited
-    invited_until_ms: int | None
-    #: the `Recipient` records of both meshes; theirs is empty until the invited site has connected
-    our_voters: bytes
-    their_voters: bytes
+    theirs: Card
 
-    @property
-    def invitation(self) -> str:
-        """What the link's grants name. It is not secret."""
-        return Recipient.check(self.our_voters).invitation
-
-    def __repr__(self) -> str:
-        return "Settings(REDACTED)"
+    @classmethod
+    def of(cls, link: PlannedLink, site: LinkedSite) -> LinkSettings:
+        """Return what the voters' plan says for one site."""
+        table = link.table
+        rules = Rules(
+            routes=for_site(table.leaving, site.name),
+            accept=for_site(table.entering, site.name),
+            priority=for_site(table.priority, site.name),
+            budget=None if table.budget is None else Budget(*table.budget),
+            keep_s=table.keep_s,
+            keep_bytes=table.keep_bytes,
+            interval_s=table.interval_s,
+            newest_first=for_site(table.newest_first, site.name),
+            metadata_first=for_site(table.metadata_first, site.name),
+            blind=table.blind,
+        )
+        return cls(site.name, table.name, rules, link.card, site.card)
 
 
 class LinkFolder:
     """This site's end of the link to another one.
 
     :param state_dir: the state folder of the mesh, or of the link's node if that has joined
-    :raises ConfigError: if `site` is not a valid name
+    :raises WiringError: if `site` is not a valid name
     :raises NewerFormat: if a newer version has written the folder
     """
 
     def __init__(self, state_dir: Path, site: str) -> None:
         self.site = site
-        #: the name of the node that runs it
-        self.node = link_node(site)
-        self.path = state_dir / "links" / site
+        self.path = state_dir / "links" / check_site(site)
         Format.LINK_FOLDER.check_folder(self.path)
         self.journal = self.path / "journal.db"
 
@@ -93,6 +100,7 @@ class LinkFolder:
     @contextlib.contextmanager
     def running(self) -> Generator[None]:
         """Hold `lock`, and a second one that `is_running` can try without keeping an end from starting."""
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         with self.lock(), self._flock(fcntl.LOCK_EX):
             yield
 
@@ -108,31 +116,23 @@ class LinkFolder:
         :raises ConfigError: if there is no such link, or its file is invalid
         """
         path = self.path / FILE
-        raw = read_named(
-            path, FILE_BYTES_MAX, "link", fix="create it with `meshfold link invite` or `meshfold link join`"
-        )
+        raw = read_named(path, FILE_BYTES_MAX, "link", fix="run this on the machine that runs the links")
         try:
             return msgspec.json.decode(raw, type=LinkSettings)
         except msgspec.MsgspecError as error:
             raise ConfigError(f"{path} is invalid: {error}", item=str(path)) from None
 
-    def write(self, settings: LinkSettings) -> None:
-        """Replace the settings, durably. A running link does not notice it.
+    def prepare(self, settings: LinkSettings) -> None:
+        """Save the settings. The journal of an earlier site with this name is removed. Hold `running` for it.
 
-        :raises OSError: if they cannot be written
+        :raises OSError: if the folder cannot be written
         """
-        Format.LINK_FOLDER.mark_folder(self.path)
-        write_private(self.path / FILE, msgspec.json.format(msgspec.json.encode(settings)))
-
-    def admit(self, settings: LinkSettings, card: Card, now_ms: int) -> None:
-        """Return if a card is that of the other end. The first one that uses the invitation in time is saved as that.
-
-        :raises FrameRejected: with reason `time` or `member`
-        """
-        if settings.theirs is None:
-            if now_ms > (settings.invited_until_ms or 0):
-                raise FrameRejected("time", "the invitation has expired")
-            self.write(msgspec.structs.replace(settings, theirs=card))
-            settings.theirs = card
-        if card != settings.theirs:
-            raise FrameRejected("member", f"not the end of {self.site}")
+        known = None
+        with contextlib.suppress(ConfigError):
+            known = self.read()
+        if known is not None and known.theirs != settings.theirs:
+            for path in self.path.glob(f"{self.journal.name}*"):
+                path.unlink()
+        if known != settings:
+            Format.LINK_FOLDER.mark_folder(self.path)
+            write_private(self.path / FILE, msgspec.json.format(msgspec.json.encode(settings)))

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import itertools
 import os
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
-from meshfold.core import Route
+from meshfold.core import Route, Schema
 from meshfold.core.concurrency.tasks import wait_for_event
-from meshfold.core.errors import FrameRejected
+from meshfold.core.errors import FrameRejected, SchemaMismatch
 from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.protocol.store import Checked, Declared
 from meshfold.mesh.sites.journal import LinkJournal
@@ -21,6 +22,7 @@ from meshfold.mesh.sites.mirror_space import MirrorSpace
 from meshfold.mesh.sites.rules import Rules
 from meshfold.mesh.store import DurableLog, Origin, Retention, Sections
 from meshfold.mesh.store.entry import EntryHeader, fill_entries, pack
+from meshfold.security.voucher import Voucher
 
 __all__ = ("LaneImporter",)
 
@@ -32,26 +34,23 @@ ASK_S: Final = 1.0
 
 
 class LaneImporter:
-    """One lane that enters. Each batch of its mirror has one or more parcels.
-
-    :param fingerprint: see `Mirrored`
-    """
+    """One lane that enters. Each batch of its mirror has one or more parcels."""
 
     def __init__(
         self,
         log: DurableLog,
         journal: LinkJournal,
         lane: Lane,
-        mirror: Route[bytes],
+        mirror: Route[Any],
         rules: Rules,
-        fingerprint: str,
     ) -> None:
         self._log = log
         self._journal = journal
         self._lane = lane
         self.mirror = mirror
         self._rules = rules
-        self._fingerprint = fingerprint
+        #: the last voucher whose schema the mirror was given
+        self._voucher = b""
         #: set it when the lane has new parcels
         self.wake = asyncio.Event()
         self._space = MirrorSpace(journal, lane, rules)
@@ -94,8 +93,13 @@ class LaneImporter:
         lane = self._lane
         rules = self._rules
         retention = Retention(None if lane.latest else rules.keep_s, rules.keep_bytes)
+        if not self._voucher and (state := await self._log.state(self.mirror)) is not None:
+            with contextlib.suppress(SchemaMismatch):
+                self.mirror = Route(self.mirror.addr, Schema.from_descriptor(state.schema))
         while True:
-            declared = await self._log.declare(self.mirror, "at_least_once", retention)
+            declared = await self._log.declare(
+                self.mirror, "latest" if lane.latest else "at_least_once", retention
+            )
             generation = declared.generation
             if lane.place not in (b"", generation.encode()):
                 self._journal.totals.refills += 1
@@ -103,6 +107,17 @@ class LaneImporter:
             lane.place = generation.encode()
             self._declared = True
             await self._store(declared, working)
+
+    def _takes_new_schema(self, voucher: bytes) -> bool:
+        """Give the mirror the schema of a parcel, so that commands can show its values. Return whether it was another one."""
+        before = self.mirror.schema.id
+        if voucher != self._voucher:
+            self._voucher = voucher
+            with contextlib.suppress(FrameRejected, SchemaMismatch):
+                self.mirror = Route(
+                    self.mirror.addr, Schema.from_description(Voucher.check(voucher).description)
+                )
+        return self.mirror.schema.id != before
 
     async def _store(self, declared: Declared, working: Callable[[], None]) -> None:
         lane = self._lane
@@ -122,11 +137,12 @@ class LaneImporter:
                 await wait_for_event(self.wake, self._space.ask_in_s())
                 continue
             parcels, parcel = journal.joined(lane, number)
+            if self._takes_new_schema(parcel.voucher):
+                return
             try:
                 batch = wrap(
                     next(numbers),
                     parcel,
-                    self._fingerprint,
                     payloads=payloads,
                     after_gap=bool(lane.gaps) and number == lane.done + 1,
                 )

@@ -19,12 +19,11 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.sites.merge_rules import Merged, Written, merge
 from meshfold.mesh.store import Position
 from meshfold.mesh.store.latest import LatestRead
+from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions
-from meshfold.mesh.store.source import Source
 from meshfold.mesh.store.values import Values
 
 __all__ = ("Merge",)
@@ -43,14 +42,11 @@ class _SiteValues(LatestRead):
         me: ThisNode,
         refusals: Refusals,
         scope: Scope,
-        source: Source,
+        log: DurableLog,
         route: Route[Any],
-        site: str | None,
         wake: Callable[[], None],
     ) -> None:
-        super().__init__(
-            me.graph, me.clock, refusals, scope, source, route, ReadOptions("latest", None, None, site)
-        )
+        super().__init__(me.graph, me.clock, refusals, scope, log, route, ReadOptions("latest", None, None))
         self._wake = wake
         self._decoding_graph = Graph()
         self._decoder = self._decoding_graph.links.inlet(route)
@@ -111,7 +107,7 @@ class Merge(Bridge):
         trust: MeshTrust,
         records: Records,
         scope: Scope,
-        source_of: Callable[[str | None], Source],
+        log: DurableLog,
         route: Route[Any],
         sites: Sequence[str | None],
         into: Route[Any],
@@ -119,8 +115,7 @@ class Merge(Bridge):
         self._node_name = me.name
         self._graph = me.graph
         self._records = records
-        names = {site and site.partition("@")[0] for site in sites}
-        if isinstance(sites, str) or not 0 < len(names) == len(sites):
+        if isinstance(sites, str) or "*" in sites or not 0 < len(set(sites)) == len(sites):
             raise WiringError(
                 "a merge needs a list of different sites", fix='write [None, "oslo"]', item="sites"
             )
@@ -128,9 +123,10 @@ class Merge(Bridge):
             raise WiringError(
                 "merged values would count as this site's own", fix="use another route", item="into"
             )
-        for name in names:
+        routes = [route if site is None else route.at_site(site) for site in sites]
+        for of_site in routes:
             for action in (Action.META_READ, Action.PAYLOAD_OPEN):
-                trust.require(action, route if name is None else mirror_of(route.addr, name))
+                trust.require(action, of_site)
         super().__init__(into, scope)
         self._input = route
         self._wake = asyncio.Event()
@@ -138,13 +134,12 @@ class Merge(Bridge):
             _SiteValues(
                 me,
                 records.refusals,
-                self._scope.child(f"site {site}"),
-                source_of(site),
-                route,
-                site,
+                self._scope.child(of_site.text),
+                log,
+                of_site,
                 self._wake.set,
             )
-            for site in sites
+            for of_site in routes
         ]
         #: for each key the ids of the events that its value comes from, and of those that lost
         self._published: dict[str | None, tuple[list[str], list[str]]] = {}

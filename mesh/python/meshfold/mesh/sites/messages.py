@@ -5,31 +5,27 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Callable
-from typing import Annotated, Final, Literal, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.base.converters import DESCRIPTION_BYTES_MAX
-from meshfold.mesh.protocol.lineage import DEPTH_MAX
 from meshfold.mesh.sites.rules import Budget
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, is_for_reader
 from meshfold.security.frame import Flags, Header
 
 __all__ = (
-    "ANSWER_BYTES_MAX",
     "FRAMES_BYTES_MAX",
     "IN_FLIGHT_BYTES_MAX",
     "IN_FLIGHT_MAX",
     "PIECE_BYTES_MIN",
     "PROBLEMS_MAX",
     "PROBLEM_CHARACTERS_MAX",
-    "QUERY",
     "RANGES_MAX",
     "VOUCHERS_MAX",
     "VOUCHER_BYTES_MAX",
-    "Ask",
     "Begun",
     "Closing",
     "Held",
@@ -45,9 +41,7 @@ __all__ = (
     "Problems",
     "Shortened",
     "Signed",
-    "SiteAnswer",
     "decode_messages",
-    "decode_query",
     "decode_statement",
     "decoder_of",
     "encode",
@@ -64,7 +58,6 @@ IN_FLIGHT_MAX: Final = 256
 RANGES_MAX: Final = 200
 #: Vouchers of a lane that a sender refers to by their hash. A receiver remembers twice as many.
 VOUCHERS_MAX: Final = 32
-ANSWER_BYTES_MAX: Final = 256 * 1024
 VOUCHER_BYTES_MAX: Final = 4096 + DESCRIPTION_BYTES_MAX
 FRAMES_BYTES_MAX: Final = 1024 * 1024
 #: Each piece of a parcel but the last has at least so many bytes, however little room there is.
@@ -241,23 +234,6 @@ class NotePiece(msgspec.Struct, frozen=True, array_like=True, tag=8):
     deadline_ms: Number | None
 
 
-class Ask(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Asks for the record of the other site's voters, the causes of an event, or the spans of a trace or of an event."""
-
-    id: _LaneId
-    command: Literal["recipient", "why", "trace", "event"]
-    subject: _Text
-    #: falls with every node that passes the query on
-    depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTH_MAX)]
-
-
-class SiteAnswer(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """A record or a JSON document; empty if the site has none."""
-
-    id: _LaneId
-    document: Annotated[bytes, msgspec.Meta(max_length=ANSWER_BYTES_MAX)]
-
-
 Message = Signed | ParcelPiece | Holding | Problems | NotePiece
 
 
@@ -276,10 +252,6 @@ def decoder_of(decoder: msgspec.msgpack.Decoder[T]) -> Callable[[bytes], T]:
 _STATEMENTS: Final[msgspec.msgpack.Decoder[Offer | LaneReceipt]] = msgspec.msgpack.Decoder(
     Offer | LaneReceipt
 )
-_QUERIES: Final[msgspec.msgpack.Decoder[Ask | SiteAnswer]] = msgspec.msgpack.Decoder(Ask | SiteAnswer)
 encode: Final = msgspec.msgpack.encode
 decode_messages: Final = decoder_of(msgspec.msgpack.Decoder(list[Message]))
 decode_statement: Final = decoder_of(_STATEMENTS)
-#: for the body of a note of the kind `QUERY`
-decode_query: Final = decoder_of(_QUERIES)
-QUERY: Final = "query"

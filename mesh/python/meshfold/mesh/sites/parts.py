@@ -1,11 +1,11 @@
-"""Builds the readers, merges and exporters of this package from the parts of a running node."""
+"""Builds the merges and exporters of this package from the parts of a running node."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
@@ -14,7 +14,8 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.link_report import LinkReport
+from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
+from meshfold.mesh.protocol.link_summary import LinkSummary
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.sites.collector import Collector
@@ -23,12 +24,50 @@ from meshfold.mesh.sites.folder import LinkSettings
 from meshfold.mesh.sites.journal import LinkJournal
 from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.merge import Merge
-from meshfold.mesh.sites.reader import SiteBatches, SiteSource
 from meshfold.mesh.store.routes import DurableRoutes
-from meshfold.mesh.store.source import Source
 from meshfold.security import Identity
 
-__all__ = ("Parts",)
+if TYPE_CHECKING:
+    from meshfold.mesh.live.payloads.client import PayloadClient
+    from meshfold.mesh.rpc.call_client import CallClient
+    from meshfold.mesh.rpc.election import Election
+    from meshfold.mesh.rpc.write_client import WriteClient
+
+__all__ = ("LinkNode", "Parts")
+
+
+class LinkNode(Protocol):
+    """The methods of a connected `Node` with which the links use their own mesh. `Node` describes them."""
+
+    def query(
+        self,
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        /,
+        *,
+        node: str | None = None,
+        timeout: float | None = None,
+    ) -> Awaitable[AnswerT]:
+        """Ask one node."""
+        ...
+
+    def query_all(
+        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: float | None = None
+    ) -> Awaitable[Answers[AnswerT]]:
+        """Ask all nodes."""
+        ...
+
+    def election(self, name: str) -> Election:
+        """Return an election."""
+        ...
+
+    def publish(self, r: Route[bytes], value: bytes) -> Awaitable[object]:
+        """Publish a value."""
+        ...
+
+    def on(self, r: Route[bytes], *, name: str) -> Callable[[Any], Any]:
+        """Decorate a handler."""
+        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,27 +83,15 @@ class Parts:
     voter_client: VoterClient
     responder: Handlers
     durable: DurableRoutes
-    #: adds a link to the reports of the node; its argument returns what an asker may see
-    show_link: Callable[[Callable[[Identity], LinkReport | None]], None]
-
-    def source(self, route: Route[Any], site: str) -> SiteSource:
-        """Return a route of another site, for a reader. Raises as `SiteSource`."""
-        batches = partial(
-            SiteBatches,
-            self.trust,
-            self.sealing,
-            self.records.refusals,
-            self.voter_client,
-        )
-        return SiteSource(self.trust, self.durable.log, batches, route, site)
+    calls: Callable[[], CallClient]
+    writes: WriteClient
+    payloads: PayloadClient
+    #: adds the links to the reports of the node; its argument returns what an asker may see
+    show_links: Callable[[Callable[[Identity], list[LinkSummary]]], None]
 
     def merge(self, scope: Scope, route: Route[Any], sites: Sequence[str | None], into: Route[Any]) -> Merge:
         """Begin a merge; see `Node.merge`."""
-
-        def source_of(site: str | None) -> Source:
-            return self.durable.log if site is None else self.source(route, site)
-
-        return Merge(self.me, self.trust, self.records, scope, source_of, route, sites, into)
+        return Merge(self.me, self.trust, self.records, scope, self.durable.log, route, sites, into)
 
     def exporter(
         self, journal: LinkJournal, lane: Lane, route: Route[Any], settings: LinkSettings
@@ -73,7 +100,6 @@ class Parts:
         log = self.durable.log
         collector = partial(
             Collector,
-            self.me,
             self.trust,
             self.sealing,
             self.records.refusals,

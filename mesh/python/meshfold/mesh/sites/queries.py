@@ -1,28 +1,28 @@
-"""`SiteQueries`: passes `why` and `trace` to the other site, and answers those of the other site.
+"""`SiteQueries`: passes `why` and `trace` to the other sites, and answers theirs.
 
-The answering end asks its own mesh, so the other site learns only of routes for which that end has META_READ. The asking end renames
-each route to its mirror, so this mesh's grants on the mirrors decide who sees the answer.
+The answering end leaves out every route that the rules do not send to the asking site. The asking end gives each route the name of its
+site, so this mesh's grants on those routes decide who sees the answer. A query is sent once, and never waits for a site that is away.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-from collections.abc import Awaitable, Callable, Generator
-from typing import Final, Protocol
+from collections import Counter
+from collections.abc import Callable, Generator, Mapping
+from functools import partial
+from typing import Final
 
 import msgspec
 from msgspec import structs
 
-from meshfold.core import Address
-from meshfold.core.errors import FrameRejected, MeshfoldError
+from meshfold.core import Address, event_id, parse_event_id
+from meshfold.core.concurrency.tasks import Subtasks, all_of
+from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action
-from meshfold.mesh.member.this_node import ThisNode
-from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.lineage import (
-    DEPTH_MAX,
+    SITE_WHY,
     WHY,
     AskWhy,
     Cause,
@@ -30,174 +30,194 @@ from meshfold.mesh.protocol.lineage import (
     filter_causes,
     unknown_event,
 )
-from meshfold.mesh.protocol.site_names import LINK_PREFIX, mirror_of
-from meshfold.mesh.protocol.traces import NO_TRACE, TRACE, AskTrace, Span, Trace, merge_spans
-from meshfold.mesh.sites.messages import ANSWER_BYTES_MAX, Ask, SiteAnswer
-from meshfold.security import GrantBook, Identity
+from meshfold.mesh.protocol.site_names import is_mirror, mirror_of
+from meshfold.mesh.protocol.traces import NO_TRACE, TRACE, AskTrace, Span, Trace, TracedSpan, merge_spans
+from meshfold.mesh.sites.exchange import Question
+from meshfold.mesh.sites.link import SiteLink
+from meshfold.mesh.sites.parts import LinkNode, Parts
+from meshfold.security import Identity
 
-__all__ = ("LinkNode", "SiteQueries")
+__all__ = ("SiteQueries",)
 
-#: Queries that an end works on at once, in both directions.
-OPEN_MAX: Final = 32
+#: The answers are JSON documents.
+_WHY: Final = Question("why", AskWhy, bytes, urgent=False)
+_TRACE: Final = Question("trace", AskTrace, bytes, urgent=False)
 #: Seconds that the other site has to answer. It is less for spans, because all nodes are asked for them with one timeout.
 SITE_S: Final = 9.0
 SPANS_S: Final = 4.0
 #: Seconds that the nodes of this site have for their spans.
 NODE_S: Final = 3.0
+ANSWER_BYTES_MAX: Final = 256 * 1024
 
 
-class LinkNode(Protocol):
-    """The two methods of a connected `Node` with which a link asks its own mesh."""
+def _with_tag(event: str, tag: bytes) -> str:
+    producer, incarnation, _, seq = parse_event_id(event)
+    return event_id(producer, incarnation, tag, seq)
 
-    def query(
-        self,
-        call: Call[RequestT, AnswerT],
-        request: RequestT,
-        /,
-        *,
-        node: str | None = None,
-        timeout: float | None = None,
-    ) -> Awaitable[AnswerT]:
-        """See `Node.query`."""
-        ...
 
-    def query_all(
-        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: float | None = None
-    ) -> Awaitable[Answers[AnswerT]]:
-        """See `Node.query_all`."""
-        ...
+def _document(answer: object) -> bytes:
+    document = msgspec.json.encode(answer)
+    return document if len(document) <= ANSWER_BYTES_MAX else b""
 
 
 class SiteQueries:
-    """The queries of one link. They are sent once, and never wait for a site that is away.
+    """Serves the members of this mesh from its creation on.
 
-    :param post: sends a message, or returns False if it cannot
-    :param recipient: the record of this mesh's voters, which the other end asks for once
+    :param links: by site, as they change
+    :param arrived: returns the spans of a trace that other sites have sent by themselves
     """
 
     def __init__(
         self,
-        me: ThisNode,
-        book: GrantBook,
+        parts: Parts,
         node: LinkNode,
-        site: str,
-        post: Callable[[Ask | SiteAnswer], bool],
-        recipient: bytes,
+        links: Mapping[str, SiteLink],
+        arrived: Callable[[str], list[TracedSpan]],
     ) -> None:
+        self._me = parts.me
+        self._book = parts.trust.book
         self._node = node
-        self._me = me
-        self._book = book
-        self._site = site
-        self._post = post
-        self._recipient = recipient
-        self._open: list[Ask] = []
-        self._answers: dict[bytes, asyncio.Future[bytes]] = {}
+        self._links = links
+        self._arrived = arrived
+        #: by site and subject: the queries that were passed on, and wait
+        self._open: Counter[tuple[str, str]] = Counter()
+        parts.responder.serve(SITE_WHY, self._why)
+        parts.responder.serve(TRACE, self._trace)
 
-    def _admits(self, ask: Ask) -> bool:
-        """Refuse a query that has come round in a circle: it is open here already, and had more depth left then."""
-        circles = any(
-            (question.command, question.subject) == (ask.command, ask.subject) and question.depth > ask.depth
-            for question in self._open
-        )
-        return ask.depth > 0 and not circles and len(self._open) < OPEN_MAX
+    def serve(self, link: SiteLink) -> None:
+        """Also serve the other site of a link."""
+        link.exchange.serve(_WHY, partial(self._answer_why, link))
+        link.exchange.serve(_TRACE, partial(self._answer_trace, link))
 
     @contextlib.contextmanager
-    def _working_on(self, ask: Ask) -> Generator[None]:
-        self._open.append(ask)
+    def _passing_on(self, link: SiteLink, subject: str) -> Generator[None]:
+        self._open[link.name, subject] += 1
         try:
-            with contextlib.suppress(MeshfoldError, TimeoutError):
+            with contextlib.suppress(MeshfoldError):
                 yield
         finally:
-            self._open.remove(ask)
-            self._answers.pop(ask.id, None)
+            self._open -= Counter([(link.name, subject)])
 
-    async def ask(self, command: str, subject: str = "", depth: int = DEPTH_MAX) -> bytes:
-        """Return the other site's answer; empty if there is none.
+    def _sites_for(self, subject: str, depth: int, *, is_passed_on: bool) -> list[SiteLink]:
+        """A query of another site is passed on only where routes are forwarded, and not where it has come round in a circle."""
+        links = self._links.values()
+        forwards = any(is_mirror(pattern) for link in links for pattern in link.table.sends)
+        if not subject or depth <= 0 or (is_passed_on and not forwards):
+            return []
+        return [
+            link
+            for link in links
+            if link.end.present and not (is_passed_on and self._open[link.name, subject])
+        ]
 
-        :raises FrameRejected: with reason `decode` if an argument is invalid
-        """
-        try:
-            ask = msgspec.convert([Ask.__struct_config__.tag, os.urandom(8), command, subject, depth], Ask)
-        except msgspec.ValidationError as error:
-            raise FrameRejected("decode", str(error)) from None
-        if self._admits(ask) and self._post(ask):
-            with self._working_on(ask):
-                answer = self._answers[ask.id] = asyncio.Future[bytes]()
-                return await asyncio.wait_for(answer, SITE_S if command == "why" else SPANS_S)
-        return b""
+    # This site asks.
 
-    async def take(self, message: Ask | SiteAnswer) -> None:
-        """Take a message of the other end."""
-        if isinstance(message, Ask):
-            document = b""
-            if self._admits(message):
-                with self._working_on(message):
-                    document = await self._answer(message)
-            self._post(SiteAnswer(message.id, document if len(document) <= ANSWER_BYTES_MAX else b""))
-        elif (waiting := self._answers.get(message.id)) is not None and not waiting.done():
-            waiting.set_result(message.document)
-
-    async def _answer(self, ask: Ask) -> bytes:
-        if ask.command == "recipient":
-            return self._recipient
-        depth = ask.depth - 1
-        require_action(self._book, self._me.identity, Action.META_READ, "answer queries")
-        if ask.command == "why":
-            tree = await self._node.query(WHY, AskWhy(ask.subject, depth, sites=True))
-            return msgspec.json.encode(tree) if tree.route else b""
-        asked = (
-            AskTrace(ask.subject, depth=depth)
-            if ask.command == "trace"
-            else AskTrace(event=ask.subject, depth=depth)
-        )
-        everyone = await self._node.query_all(TRACE, asked, timeout=NODE_S)
-        traces = [trace for trace in everyone.answers.values() if trace.spans]
-        return msgspec.json.encode(structs.replace(traces[0], spans=merge_spans(traces))) if traces else b""
-
-    async def _pass_on(self, sender: Identity, command: str, subject: str, depth: int) -> bytes:
-        require_action(self._book, sender, Action.META_READ, "ask another site")
-        return await self.ask(command, subject, depth) if subject else b""
-
-    def _renamed(self, route: str, node: str) -> tuple[str, str]:
-        """Return the names that a route and a node of the other site have in this mesh."""
-        mirror = mirror_of(Address.parse(route), self._site)
-        # A node is shown at the site that its route is accepted from, whichever site the answer names.
-        origin = "@" + mirror.addr.owner.removeprefix(LINK_PREFIX)
+    def _renamed(self, link: SiteLink, route: str, node: str) -> tuple[str, str]:
+        """Return the names that a route and a node of the other site have here. A site speaks only for those that it forwards."""
+        mirror = mirror_of(Address.parse(route), link.name)
+        if mirror.addr.site not in (link.name, *link.table.origins):
+            return "", ""
+        origin = f"@{mirror.addr.site}"
         return mirror.text, node.removesuffix(origin) + origin
 
-    def _renamed_causes(self, tree: Cause) -> Cause:
-        if not tree.route:
+    def _renamed_causes(self, link: SiteLink, tree: Cause) -> Cause:
+        if tree.route and (address := Address.parse(tree.route)).site == link.our_name:
+            # The causes have returned to this site, which knows them better.
+            return unknown_event(_with_tag(tree.event, address.home_tag))
+        route, node = self._renamed(link, tree.route, tree.node) if tree.route else ("", "")
+        if not route:
             return unknown_event(tree.event)
-        route, node = self._renamed(tree.route, tree.node)
-        return structs.replace(
-            tree, route=route, node=node, causes=[self._renamed_causes(cause) for cause in tree.causes]
-        )
+        causes = [self._renamed_causes(link, cause) for cause in tree.causes]
+        return structs.replace(tree, route=route, node=node, causes=causes)
 
     def _may_read(self, sender: Identity, route: str) -> bool:
-        book = self._book
-        address = Address.parse(route)
-        # The other site speaks only for the sites whose routes are accepted from it.
-        accepted = book.probe(self._me.identity.tag, Action.OWN, address).allowed
-        return accepted and book.probe(sender.tag, Action.META_READ, address).allowed
+        return bool(route) and self._book.probe(sender.tag, Action.META_READ, Address.parse(route)).allowed
 
-    async def why(self, sender: Identity, asked: AskWhy) -> Cause:
-        """Answer `SITE_WHY`: the causes of an event as the other site knows them."""
-        raw = await self._pass_on(sender, "why", asked.event, asked.depth)
-        if not raw:
-            return unknown_event(asked.event)
-        tree = WHY.decode_answer(raw, self._site)
-        check_depth(tree, self._site)
-        return filter_causes(self._renamed_causes(tree), lambda route: self._may_read(sender, route))
+    async def _why(self, sender: Identity, asked: AskWhy) -> Cause:
+        """Answer `SITE_WHY`: the causes of an event as another site knows them."""
+        require_action(self._book, sender, Action.META_READ, "ask another site")
+        return filter_causes(await self._causes(asked, is_passed_on=False), partial(self._may_read, sender))
 
-    async def trace(self, sender: Identity, asked: AskTrace) -> Trace:
-        """Answer `TRACE` with the spans that the other site has of a trace or of an event."""
-        raw = await self._pass_on(
-            sender, "trace" if asked.trace else "event", asked.trace or asked.event, asked.depth
+    async def _causes(self, asked: AskWhy, *, is_passed_on: bool) -> Cause:
+        tag = parse_event_id(asked.event)[2]
+        links = self._sites_for(asked.event, asked.depth, is_passed_on=is_passed_on)
+        senders = [link for link in links if link.home_of(tag) is not None]
+        async with Subtasks() as subtasks:
+            tasks = [subtasks.start(self._causes_at(link, asked)) for link in senders or links]
+            for answer in asyncio.as_completed(tasks):
+                if (tree := await answer).route:
+                    return tree
+        return unknown_event(asked.event)
+
+    async def _causes_at(self, link: SiteLink, asked: AskWhy) -> Cause:
+        home = link.home_of(parse_event_id(asked.event)[2])
+        event = asked.event if home is None else _with_tag(asked.event, home.tag)
+        with self._passing_on(link, asked.event):
+            if raw := await link.exchange.ask(_WHY, AskWhy(event, asked.depth), SITE_S):
+                tree = WHY.decode_answer(raw, link.name)
+                check_depth(tree, link.name)
+                return structs.replace(self._renamed_causes(link, tree), event=asked.event)
+        return unknown_event(asked.event)
+
+    async def _trace(self, sender: Identity, asked: AskTrace) -> Trace:
+        """Answer `TRACE` with the spans that the other sites have of a trace or of an event."""
+        require_action(self._book, sender, Action.META_READ, "ask another site")
+        links = self._sites_for(
+            asked.trace or asked.event, asked.depth, is_passed_on=self._me.is_ours(sender)
         )
-        trace = TRACE.decode_answer(raw, self._site) if raw else NO_TRACE
-        spans: list[Span] = []
-        for span in trace.spans:
-            route, service = self._renamed(span.route, span.service)
-            if self._may_read(sender, route):
-                spans.append(structs.replace(span, route=route, service=service))
-        return structs.replace(trace, spans=spans) if spans else NO_TRACE
+        traces = [
+            trace for trace in await all_of(self._trace_at(link, asked) for link in links) if trace.spans
+        ]
+        if arrived := self._arrived(asked.trace):
+            traces.append(Trace(asked.trace, None, [traced.span for traced in arrived]))
+        traces = [trace for trace in traces if trace.trace_id == traces[0].trace_id]
+        spans = [span for span in merge_spans(traces) if self._may_read(sender, span.route)]
+        return structs.replace(traces[0], spans=spans) if spans else NO_TRACE
+
+    async def _trace_at(self, link: SiteLink, asked: AskTrace) -> Trace:
+        with self._passing_on(link, asked.trace or asked.event):
+            query = AskTrace(asked.trace, "" if asked.trace else asked.event, depth=asked.depth)
+            if raw := await link.exchange.ask(_TRACE, query, SPANS_S):
+                trace = TRACE.decode_answer(raw, link.name)
+                return structs.replace(trace, spans=[self._renamed_span(link, span) for span in trace.spans])
+        return NO_TRACE
+
+    def _renamed_span(self, link: SiteLink, span: Span) -> Span:
+        address = Address.parse(span.route)
+        if address.site == link.our_name:
+            return structs.replace(span, route=address.at_home.short, service=f"{span.service}@{link.name}")
+        route, service = self._renamed(link, span.route, span.service)
+        return structs.replace(span, route=route, service=service)
+
+    # Another site asks.
+
+    def _may_show(self, link: SiteLink, route: str) -> bool:
+        address = Address.parse(route) if route else None
+        return (
+            address is not None
+            and not link.table.blind
+            and (link.sends(address.text) or address.site == link.name)
+        )
+
+    async def _answer_why(self, link: SiteLink, asked: AskWhy, left_s: float) -> bytes:
+        if asked.depth <= 0:
+            return b""
+        deeper = AskWhy(asked.event, asked.depth - 1)
+        tree = await self._node.query(WHY, deeper)
+        if not tree.known:
+            with self._passing_on(link, asked.event):
+                forwarded = await self._causes(deeper, is_passed_on=True)
+                tree = forwarded if forwarded.route else tree
+        shown = filter_causes(tree, partial(self._may_show, link))
+        return _document(shown) if shown.route else b""
+
+    async def _answer_trace(self, link: SiteLink, asked: AskTrace, left_s: float) -> bytes:
+        if asked.depth <= 0 or not (asked.trace or asked.event):
+            return b""
+        with self._passing_on(link, asked.trace or asked.event):
+            deeper = AskTrace(asked.trace, asked.event, depth=asked.depth - 1)
+            everyone = await self._node.query_all(TRACE, deeper, timeout=NODE_S)
+            traces = [trace for trace in everyone.answers.values() if trace.spans]
+            if spans := [span for span in merge_spans(traces) if self._may_show(link, span.route)]:
+                return _document(structs.replace(traces[0], spans=spans))
+        return b""

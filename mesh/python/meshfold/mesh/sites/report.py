@@ -119,10 +119,10 @@ def describe(site: str, settings: LinkSettings, journal: LinkJournal) -> LinkRep
     their_budget = totals.their_budget
     return LinkReport(
         site=site,
-        invitation=settings.invitation,
+        link=settings.link,
         blind=settings.rules.blind,
         state=state,
-        fingerprint=None if settings.theirs is None else settings.theirs.fingerprint,
+        fingerprint=settings.theirs.fingerprint,
         own_fingerprint=settings.ours.fingerprint,
         budget_bytes=None if budget is None else budget.size_bytes,
         sent_bytes=totals.sent_bytes,
@@ -201,7 +201,7 @@ def _doubts(totals: LinkTotals, *, runs: bool) -> list[str]:
 
 def _signed(settings: LinkSettings, statement: bytes) -> Offer | LaneReceipt | None:
     with contextlib.suppress(FrameRejected):
-        if settings.theirs is not None and statement:
+        if statement:
             link = link_id(settings.ours, settings.theirs)
             return decode_statement(check_statement(link, settings.theirs, statement))
     return None

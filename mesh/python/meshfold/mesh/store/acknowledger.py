@@ -10,8 +10,8 @@ from meshfold.core import Route
 from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.member.route_claims import parse_address
+from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.position import Position
-from meshfold.mesh.store.source import Source
 
 __all__ = ("Acknowledger",)
 
@@ -40,7 +40,7 @@ class _Mark(NamedTuple):
 class Acknowledger:
     """Acknowledges for one reader."""
 
-    def __init__(self, log: Source, route: Route[Any]) -> None:
+    def __init__(self, log: DurableLog, route: Route[Any]) -> None:
         self._log = log
         self._route = route
         self._saved = Position()

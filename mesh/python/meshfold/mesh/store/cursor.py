@@ -39,11 +39,11 @@ from meshfold.mesh.store.crash_guard import STRIKES_MAX, CrashGuard
 from meshfold.mesh.store.dead_letters import ReaderLetter, ReaderLetters, id_of
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.follower import Follower
+from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.progress import OpenBatch, Progress
 from meshfold.mesh.store.seeking import Seeking
-from meshfold.mesh.store.source import Source
 from meshfold.security import Header
 
 __all__ = ("SAVE_S", "Cursor", "note_key")
@@ -60,7 +60,7 @@ SKIPPED_MAX: Final = 64
 
 def note_key(route: Route[Any], options: ReadOptions) -> str:
     """Return the key of a reader's position among the notes of its node."""
-    return f"reader/{options.key_of(route.address)}/{options.name}"
+    return f"reader/{route.address}/{options.name}"
 
 
 class _SavedPlace(msgspec.Struct, array_like=True):
@@ -80,7 +80,7 @@ class Cursor:
         self,
         me: ThisNode,
         scope: Scope,
-        log: Source,
+        log: DurableLog,
         committer: Committer,
         route: Route[Any],
         options: ReadOptions,
@@ -398,4 +398,4 @@ class Cursor:
             dead=self.letters.events,
             obeyed="" if self._saved is None else saved.obeyed,
         )
-        return NoteReader(self._log.stored_as(self.route).address, self.options.name or "", progress)
+        return NoteReader(self.route.address, self.options.name or "", progress)

@@ -23,7 +23,6 @@ from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.progress import OpenBatch
 from meshfold.mesh.store.registration import Registration
-from meshfold.mesh.store.source import Source
 
 __all__ = ("CursorRead",)
 
@@ -34,7 +33,6 @@ NEWER_S: Final = 5.0
 class CursorRead(DurableRead):
     """Takes one batch after the other from a cursor. It is ready when it has taken the first, or found that there is none.
 
-    :param source: where the batches come from; None is `log`
     :param graph: None is that of the node
     """
 
@@ -44,15 +42,14 @@ class CursorRead(DurableRead):
         records: Records,
         scope: Scope,
         log: DurableLog,
-        source: Source | None,
         committer: Committer,
         route: Route[Any],
         options: ReadOptions,
         graph: Graph | None = None,
     ) -> None:
-        super().__init__(graph or me.graph, me.clock, records.refusals, scope, source or log, route, options)
+        super().__init__(graph or me.graph, me.clock, records.refusals, scope, log, route, options)
         self._problems = records.problems
-        self.cursor = Cursor(me, self._scope, source or log, committer, route, options)
+        self.cursor = Cursor(me, self._scope, log, committer, route, options)
         self.registration = Registration(self._scope, log, self.cursor.note)
         #: why the last order was refused
         self.refusal = ""

@@ -7,24 +7,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, Final, Protocol, Self, final
+from typing import Any, Final, Self, final
 
 from meshfold.core import Route
+from meshfold.core.errors import FrameRejected
 from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.protocol.store import Following
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.entry_reader import EntryReader, Lag
-from meshfold.mesh.store.frames import StoredFrame, StoredFrames
+from meshfold.mesh.store.frames import Crossing, StoredFrame, StoredFrames
 from meshfold.mesh.store.missing import MissingEvents
 from meshfold.mesh.store.numbering import Numbering
 from meshfold.mesh.store.opening import StoredOpener
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
+from meshfold.mesh.store.site_frames import SiteFrames
 from meshfold.security import Opened
 
-__all__ = ("Batches", "Follower", "MeshBatches")
+__all__ = ("Follower", "MeshBatches")
 
 #: Seconds that the voters have to say why events are missing.
 ASK_S: Final = 1.0
@@ -35,33 +37,13 @@ CAUGHT_UP_S: Final = 30.0
 CAUGHT_UP_ASK_S: Final = 0.25
 
 
-class Batches(Protocol):
-    """Where a follower gets its batches: from this mesh, or from the mirror of another site. `Follower` describes the members."""
-
-    entries: EntryReader
-    numbering: Numbering
-    missing: MissingEvents
-
-    @property
-    def caught_up(self) -> bool:
-        """See `Follower.caught_up`."""
-        ...
-
-    def lag(self) -> Lag:
-        """See `Follower.lag`."""
-        ...
-
-    async def poll(self) -> Batch | None:
-        """See `Follower.poll`."""
-        ...
-
-
 class MeshBatches:
-    """The batches that nodes of this mesh have stored. Implements `Batches`."""
+    """The batches that nodes of this mesh have stored, and those that links have brought."""
 
     def __init__(
         self,
         opener: StoredOpener,
+        sites: SiteFrames,
         proofs: Proofs,
         refusals: Refusals,
         entries: EntryReader,
@@ -71,6 +53,8 @@ class MeshBatches:
         lasting: bool,
     ) -> None:
         self._opener = opener
+        self._sites = sites
+        self._reject = refusals.reject
         self._proofs = proofs
         self.entries = entries
         self.numbering = Numbering(position, refusals.reject, lasting=lasting)
@@ -154,18 +138,45 @@ class MeshBatches:
         if given.placeholders and route.address not in self.numbering.position.first_keys:
             self._look_ahead()
         action = self._actions[given.address]
+        if frame.crossing is not None:
+            self._opener.require(action, route)
+            return await self._take_original(frame, frame.crossing)
         opened = await self._opener.open(frame, action, self.numbering, may_skip=self._may_skip(route))
         if opened is None:
+            return None
+        if route.addr.site is not None:
+            if (whole := self.numbering.whole(route, opened)) is not None:
+                self._frames.insert(self._sites.inside(frame, whole))
             return None
         await self._ask_if_missing(route, opened)
         description = await self._opener.schemas.describe(route, opened.header.schema_id)
         whole = self.numbering.whole(route, opened)
         if whole is None:
             return None
-        batch = self.numbering.add(frame.entry, route, whole, description)
+        return self._explained(self.numbering.add(frame.entry, route, whole, description))
+
+    async def _take_original(self, frame: StoredFrame, crossing: Crossing) -> Batch | None:
+        """One frame that is refused says nothing about the others in its entry."""
+        route = frame.route
+        try:
+            opened = await self._sites.open(frame, crossing)
+            if opened is None:
+                return None
+            await self._ask_if_missing(route, opened)
+            whole = self.numbering.whole(route, opened)
+            if whole is None:
+                return None
+            self._sites.check_token(whole, crossing)
+            batch = self.numbering.add(frame.entry, route, whole, crossing.voucher.description)
+            return self._explained(batch and self._sites.moved(batch, crossing))
+        except FrameRejected as error:
+            self._reject(error.reason, route.text)
+            return None
+
+    def _explained(self, batch: Batch | None) -> Batch | None:
         if batch is None or not self._lasting or batch.schema_id == SNAPSHOT_SCHEMA:
             return batch
-        self.missing.reach(route, frame.entry.seq)
+        self.missing.reach(batch.route, batch.seq)
         return self.missing.explain(batch)
 
     async def _ask_if_missing(self, route: Route[Any], opened: Opened) -> None:
@@ -182,9 +193,9 @@ class MeshBatches:
 
 @final
 class Follower:
-    """Reads durable routes. Made by `Source.follow`. One task at a time may use it."""
+    """Reads durable routes. Made by `DurableLog.follow`. One task at a time may use it."""
 
-    def __init__(self, batches: Batches) -> None:
+    def __init__(self, batches: MeshBatches) -> None:
         self._batches = batches
         self.entries = batches.entries
         self.numbering = batches.numbering

@@ -13,8 +13,9 @@ from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.store.entry import events_in, unpack
 from meshfold.mesh.store.entry_reader import EntryReader, Lag, StreamMessage
 from meshfold.mesh.store.numbering import Numbering
+from meshfold.security.voucher import Voucher
 
-__all__ = ("TURN_FRAMES", "StoredFrame", "StoredFrames")
+__all__ = ("Crossing", "StoredFrame", "StoredFrames")
 
 T = TypeVar("T")
 
@@ -23,12 +24,24 @@ TURN_FRAMES: Final = 16
 TURN_BYTES: Final = 256 * 1024
 
 
+class Crossing(NamedTuple):
+    """What came with an original frame of another site."""
+
+    voucher: Voucher
+    #: whether the frame has its payload
+    payloads: bool
+    #: see `Mirrored`
+    after_gap: bool
+
+
 class StoredFrame(NamedTuple):
     """A sealed frame, with its entry and its route."""
 
     entry: StreamMessage
     route: Route[Any]
     data: bytes
+    #: None for a frame of this site
+    crossing: Crossing | None = None
 
 
 class StoredFrames:
@@ -63,7 +76,12 @@ class StoredFrames:
 
     def lag(self) -> Lag:
         """Return how far the next frame is behind."""
-        return self.entries.lag(len(self._frames))
+        return self.entries.lag(sum(frame.crossing is None for frame in self._frames))
+
+    def insert(self, frames: Sequence[StoredFrame]) -> None:
+        """Let frames follow the one that the function of `poll` has now, as a part of the same entry."""
+        present = self._frames.popleft()
+        self._frames.extendleft(reversed([present, *frames]))
 
     async def poll(self, take: Callable[[StoredFrame], Awaitable[T]]) -> T | None:
         """Call a function with the next frame, and return its result. Return None if no frame has come for a while.

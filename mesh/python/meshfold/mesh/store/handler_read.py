@@ -28,7 +28,6 @@ from meshfold.mesh.store.cursor_read import CursorRead
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.progress import OpenBatch
-from meshfold.mesh.store.source import Source
 
 __all__ = ("HandlerRead",)
 
@@ -46,13 +45,12 @@ class HandlerRead(CursorRead):
         records: Records,
         scope: Scope,
         log: DurableLog,
-        source: Source | None,
         committer: Committer,
         route: Route[Any],
         options: ReadOptions,
         spec: HandlerSpec,
     ) -> None:
-        super().__init__(me, records, scope, log, source, committer, route, options)
+        super().__init__(me, records, scope, log, committer, route, options)
         self._me = me
         self._recorder = records.recorder
         self._trust = trust
@@ -74,9 +72,8 @@ class HandlerRead(CursorRead):
         )
 
     async def _begin(self) -> None:
-        stored = self._log.stored_as(self.route)
-        if not self._trust.allows(Action.OWN, stored):
-            self._trust.require(Action.PAYLOAD_OPEN, stored)
+        if not self._trust.allows(Action.OWN, self.route):
+            self._trust.require(Action.PAYLOAD_OPEN, self.route)
         await self._open_cursor()
         await self.cursor.start(saves=True)
 

@@ -28,7 +28,6 @@ from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.progress import OpenBatch
-from meshfold.mesh.store.source import Source
 from meshfold.mesh.store.stalls import STALLED_S, Stalls
 from meshfold.mesh.store.step_size import StepSize
 from meshfold.mesh.store.steps import FINISH_S, Steps
@@ -59,13 +58,12 @@ class HistoryRead(CursorRead):
         records: Records,
         scope: Scope,
         log: DurableLog,
-        source: Source | None,
         committer: Committer,
         route: Route[Any],
         options: ReadOptions,
         graph: Graph | None = None,
     ) -> None:
-        super().__init__(me, records, scope, log, source, committer, route, options, graph)
+        super().__init__(me, records, scope, log, committer, route, options, graph)
         self._node = me.name
         self._committer = committer
         self._in_cut = options.contract == "effectively_once"
@@ -102,7 +100,7 @@ class HistoryRead(CursorRead):
 
     @property
     def _name_key(self) -> str:
-        return f"reader in cut/{self.options.key_of(self.route.address)}"
+        return f"reader in cut/{self.route.address}"
 
     async def _check_name(self) -> None:
         saved = await self._committer.store.note(self._name_key)

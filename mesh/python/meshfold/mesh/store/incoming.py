@@ -24,9 +24,9 @@ from meshfold.mesh.store.accounts import Accounts
 from meshfold.mesh.store.downstream import Downstream
 from meshfold.mesh.store.entry_reader import Lag
 from meshfold.mesh.store.follower import Follower
+from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.position import Position
-from meshfold.mesh.store.source import Source
 
 __all__ = ("DurableRead",)
 
@@ -43,7 +43,7 @@ class DurableRead(Bridge):
         clock: HybridClock,
         refusals: Refusals,
         scope: Scope,
-        log: Source,
+        log: DurableLog,
         route: Route[Any],
         options: ReadOptions,
     ) -> None:

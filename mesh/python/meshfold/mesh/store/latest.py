@@ -14,10 +14,10 @@ from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.follower import Follower
 from meshfold.mesh.store.incoming import DurableRead
+from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.snapshots import check_token, load_values
-from meshfold.mesh.store.source import Source
 from meshfold.mesh.store.values import SnapshotPart
 
 __all__ = ("LatestRead",)
@@ -40,7 +40,7 @@ class LatestRead(DurableRead):
         clock: HybridClock,
         refusals: Refusals,
         scope: Scope,
-        log: Source,
+        log: DurableLog,
         route: Route[Any],
         options: ReadOptions,
     ) -> None:

@@ -32,6 +32,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import JOURNALS
 from meshfold.mesh.protocol.readers import READER_NOTE, NoteReader, ReaderOrder
+from meshfold.mesh.protocol.site_names import account_of
 from meshfold.mesh.protocol.store import (
     DURABLE_ACKNOWLEDGE,
     DURABLE_DECLARE,
@@ -71,6 +72,8 @@ from meshfold.mesh.store.opening import StoredOpener
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
 from meshfold.mesh.store.schemas import StoredSchemas
+from meshfold.mesh.store.site_frames import SiteFrames
+from meshfold.mesh.store.vouchers import Vouchers
 from meshfold.security.seal import BatchFields
 from meshfold.security.stored import stored_address
 
@@ -132,15 +135,23 @@ class DurableLog:
             StoredSchemas(voters),
             earlier_keys,
         )
+        self._sites = SiteFrames(trust.directory, sealing, Vouchers(voters))
         #: the last query `durable_declare` of each route, and its answer
         self._declared: dict[str, tuple[Declare, Declared]] = {}
         self._generation = "", -GENERATION_MS
         self._asking = asyncio.Lock()
         self._declaring = asyncio.Semaphore(DECLARING_MAX)
         self._timeouts = 0
-        self._allowance = Allowance(
-            me.name, lambda address: voters.ask(DURABLE_QUOTA, AskGeneration(address))
-        )
+        #: that of this node, and in a link's node one for each site
+        self._allowances: dict[str, Allowance] = {}
+
+    def _allowance(self, address: str) -> Allowance:
+        account = account_of(address, self._me.name)
+        if account not in self._allowances:
+            self._allowances[account] = Allowance(
+                account, lambda address: self._voters.ask(DURABLE_QUOTA, AskGeneration(address))
+            )
+        return self._allowances[account]
 
     @property
     def reachable(self) -> bool:
@@ -184,7 +195,7 @@ class DurableLog:
         async with self._declaring:
             declared = await self._voters.ask(DURABLE_DECLARE, query)
         if declared.quota is not None:
-            self._allowance.learn(declared.quota)
+            self._allowance(query.route).learn(declared.quota)
         if query.route not in self._declared:
             _warn_of_other_retention(query, declared)
         self._declared[query.route] = query, declared
@@ -269,7 +280,9 @@ class DurableLog:
 
     async def require_room(self, route: Route[Any], sizes: Sequence[int]) -> None:
         """Return if entries of these sizes fit into this node's quota together. Raises as `Allowance.require`."""
-        await self._allowance.require(route.address, sum(_stored_bytes(route, size) for size in sizes))
+        await self._allowance(route.address).require(
+            route.address, sum(_stored_bytes(route, size) for size in sizes)
+        )
 
     async def store(
         self, route: Route[Any], data: bytes, events: int, declared: Declared, subject: str = ""
@@ -281,12 +294,13 @@ class DurableLog:
         """
         self.require_ownership(route)
         size_bytes = _stored_bytes(route, len(data))
-        await self._allowance.require(route.address, size_bytes)
+        allowance = self._allowance(route.address)
+        await allowance.require(route.address, size_bytes)
         timeout_s = min(ACK_S + len(data) * 2**self._timeouts / LINK_BYTES_PER_S, ACK_S_MAX)
         subject = subject or self._connection.subjects.route("s", route.addr)
         began = asyncio.get_running_loop().time()
         seq = 0
-        self._allowance.begin(size_bytes)
+        allowance.begin(size_bytes)
         try:
             seq, digest = await self.jetstream.store(subject, data, events, declared, timeout_s)
         except TransportTimeout:
@@ -294,7 +308,7 @@ class DurableLog:
                 self._timeouts = min(self._timeouts + 1, TIMEOUTS_MAX)
             raise
         finally:
-            self._allowance.end(size_bytes, seq)
+            allowance.end(size_bytes, seq)
         if asyncio.get_running_loop().time() - began < ACK_S / 2:
             self._timeouts = max(0, self._timeouts - 1)
         return seq, digest
@@ -379,6 +393,7 @@ class DurableLog:
         return Follower(
             MeshBatches(
                 self.opener,
+                self._sites,
                 self.proofs,
                 self._records.refusals,
                 entries,
@@ -391,10 +406,6 @@ class DurableLog:
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return what the voters know of a route; None if it is not durable. Raises as `VoterClient.ask`."""
         return (await self._voters.ask(DURABLE_STATE, AskState(route.address))).state
-
-    def stored_as(self, route: Route[Any]) -> Route[Any]:
-        """Return the route of this mesh's stream that has the events of a route."""
-        return route
 
     async def note_reader(self, note: NoteReader) -> ReaderOrder | None:
         """Tell the voters how far a reader has come. Return the order that waits for it. Raises as `VoterClient.ask`."""
@@ -414,12 +425,13 @@ class DurableLog:
         return (
             state is not None
             and state.is_newer_than(route.schema.version)
-            and self.proofs.owns(route.addr, batch.sender)
+            and (route.addr.site is not None or self.proofs.owns(route.addr, batch.sender))
         )
 
-    async def routes(self) -> list[ListedRoute]:
-        """Return the durable routes that this node may read. Raises as `VoterClient.ask`."""
-        return await list_routes(partial(self._voters.ask, DURABLE_ROUTES))
+    async def routes(self, patterns: Sequence[str] = (">",)) -> list[ListedRoute]:
+        """Return the durable routes that match patterns, and that this node may read. Raises as `VoterClient.ask`."""
+        ask = partial(self._voters.ask, DURABLE_ROUTES)
+        return [listed for pattern in patterns for listed in await list_routes(ask, pattern)]
 
     async def generation(self, route: Route[Any]) -> str:
         """Return a text that changes when the voters find that the broker has lost data. Raises as `VoterClient.ask`."""
@@ -429,7 +441,7 @@ class DurableLog:
                 answer = await self._voters.ask(DURABLE_GENERATION, AskGeneration(route.address))
                 self._generation = answer.generation, now_ms
                 if answer.quota is not None:
-                    self._allowance.learn(answer.quota)
+                    self._allowance(route.address).learn(answer.quota)
             return self._generation[0]
 
     async def trim(

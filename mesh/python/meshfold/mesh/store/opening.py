@@ -75,6 +75,10 @@ class StoredOpener:
         )
         return next(allowed, Action.META_READ)
 
+    def require(self, action: Action, route: Route[Any]) -> None:
+        """:raises GrantDenied: if this node does not have a right"""
+        self._trust.require(action, route)
+
     def want_key(self, route: Route[Any]) -> None:
         """Have the key of a route fetched before it is needed, if it has to be asked for by name."""
         self._trust.wildcard_routes.want("m", route.addr)

@@ -93,14 +93,9 @@ class ReadOptions:
     contract: str
     name: str | None
     since: Literal["first", "last"] | int | datetime | None
-    site: str | None = None
 
     def __post_init__(self) -> None:
         since = self.since
-        if self.site is not None and self.contract == "at_most_once":
-            raise WiringError(
-                "routes of other sites are read from the store", fix="leave contract= out", item="site"
-            )
         if self.contract in ("latest", "at_most_once") and (self.name, since) != (None, None):
             raise WiringError(
                 f"name= and since= do not apply to `{self.contract}`", fix="leave them out", item="since"
@@ -122,18 +117,14 @@ class ReadOptions:
     def check_fit(self, route: Route[Any]) -> None:
         """Return if a route can be read with these options.
 
-        :raises WiringError: if it has placeholders, and they ask for latest values or for another site
+        :raises WiringError: if it has placeholders, and they ask for latest values
         """
-        if route.placeholders and (self.contract == "latest" or self.site is not None):
+        if route.placeholders and self.contract == "latest":
             raise WiringError(
-                f"{route.text} has placeholders, which work neither with `latest` nor with site=",
+                f"{route.text} has placeholders, which do not work with `latest`",
                 fix="read single routes, or read all events and use `graph.latest_by_key`",
                 item=route.text,
             )
-
-    def key_of(self, address: str) -> str:
-        """Return an address with the name of its site, if that is another one."""
-        return address if self.site is None else f"{address}@{self.site.partition('@')[0]}"
 
     @property
     def since_ns(self) -> int | None:

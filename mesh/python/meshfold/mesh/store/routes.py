@@ -45,7 +45,6 @@ from meshfold.mesh.store.payloads import StoredPayloads
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.readers import NamedReaders
 from meshfold.mesh.store.sink_read import SinkRead
-from meshfold.mesh.store.source import Source
 from meshfold.mesh.store.tail import TailRead
 from meshfold.mesh.store.writer import RouteWriter
 from meshfold.security import Identity, Keyring
@@ -159,7 +158,7 @@ class DurableRoutes:
         if not self._scope.closing and (not isinstance(known, TailRead) or known.is_closing):
             options = ReadOptions("at_least_once", None, since)
             bridge = self._bridges.stored[key] = TailRead(
-                self._me, self._records, self._scope, self.log, None, self.committer, route, options, graph
+                self._me, self._records, self._scope, self.log, self.committer, route, options, graph
             )
             bridge.start()
 
@@ -169,20 +168,17 @@ class DurableRoutes:
         key = f"{route.address} for pipeline {next(self._replays)}"
         scope.defer(partial(self._bridges.stored.pop, key, None))
         bridge = self._bridges.stored[key] = TailRead(
-            self._me, self._records, self._scope, self.log, None, self.committer, route, options, graph
+            self._me, self._records, self._scope, self.log, self.committer, route, options, graph
         )
         scope.defer(bridge.close)
         bridge.start()
         return bridge
 
-    def read(self, route: Route[Any], options: ReadOptions, source: Source | None = None) -> Bridge:
-        """Read a route from the store, or return its open bridge. See `Node.read`.
-
-        :param source: for a route of another site; it has checked the grants
-        """
+    def read(self, route: Route[Any], options: ReadOptions) -> Bridge:
+        """Read a route from the store, or return its open bridge. See `Node.read`."""
         me = self._me
         options.check_fit(route)
-        key = options.key_of(route.address)
+        key = route.address
         known = self._reads.get(key)
         live = self._bridges.incoming.get(key) or self._bridges.matching.get(key)
         if known is not None and known.state != "closed":
@@ -191,18 +187,15 @@ class DurableRoutes:
             return known
         if live is not None and live.state != "closed":
             raise _in_use(route, "read")
-        if source is None:
-            self._bridges.require_apart(route, from_store=True)
-            self._trust.require(Action.META_READ, route)
+        self._bridges.require_apart(route, from_store=True)
+        self._trust.require(Action.META_READ, route)
         if options.name is not None:
             self._require_folder(route)
             self.require_free_name(route, options)
         bridge = self._bridges.stored[key] = self._reads[key] = (
-            LatestRead(
-                me.graph, me.clock, self._records.refusals, self._scope, source or self.log, route, options
-            )
+            LatestRead(me.graph, me.clock, self._records.refusals, self._scope, self.log, route, options)
             if options.contract == "latest"
-            else HistoryRead(me, self._records, self._scope, self.log, source, self.committer, route, options)
+            else HistoryRead(me, self._records, self._scope, self.log, self.committer, route, options)
         )
         if options.name is not None:
             self.reserve_name(route, options, bridge)
@@ -211,23 +204,20 @@ class DurableRoutes:
         bridge.start()
         return bridge
 
-    def handle(
-        self, scope: Scope, route: Route[Any], options: ReadOptions, spec: HandlerSpec, source: Source | None
-    ) -> HandlerRead:
+    def handle(self, scope: Scope, route: Route[Any], options: ReadOptions, spec: HandlerSpec) -> HandlerRead:
         """Read a route from the store for a handler. See `Node.on`.
 
         :raises WiringError: if this process does not own the node's folder
         """
         self._require_folder(route)
         options.check_fit(route)
-        key = f"{options.key_of(route.address)} {options.name}"
+        key = f"{route.address} {options.name}"
         bridge = self._bridges.stored[key] = self._handlers[key] = HandlerRead(
             self._me,
             self._trust,
             self._records,
             scope,
             self.log,
-            source,
             self.committer,
             route,
             options,
@@ -246,7 +236,7 @@ class DurableRoutes:
         self._require_folder(route)
         key = f"{route.address} {options.name}"
         bridge = self._bridges.stored[key] = self._handlers[key] = SinkRead(
-            self._me, self._trust, self._records, scope, self.log, None, self.committer, route, options, spec
+            self._me, self._trust, self._records, scope, self.log, self.committer, route, options, spec
         )
         bridge.start_at = start
         bridge.start()

@@ -20,7 +20,6 @@ from meshfold.mesh.store.entry_reader import RETRY_S
 from meshfold.mesh.store.follower import Follower
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.outbox import Outbox
-from meshfold.mesh.store.source import Source
 from meshfold.mesh.store.values import FENCE, Values
 from meshfold.security import Keyring
 
@@ -30,11 +29,14 @@ __all__ = ("Snapshots", "check_token", "load_values")
 GROWTH_BYTES_MIN: Final = 64 * 1024
 
 
-async def check_token(log: Source, follower: Follower, batch: Batch) -> None:
+async def check_token(log: DurableLog, follower: Follower, batch: Batch) -> None:
     """Return if a writer has shown the token of a batch, or a higher one, to the voters. Waits for them.
 
     :raises FrameRejected: with reason `fence` if none has: an invented token must not lock the leader out
     """
+    if batch.route.addr.site is not None:
+        # Its voucher has shown that.
+        return
     state = follower.entries.following.routes.get(batch.route.address)
     while state is None or batch.token > state.token:
         try:
@@ -46,7 +48,7 @@ async def check_token(log: Source, follower: Follower, batch: Batch) -> None:
             raise FrameRejected("fence", f"nobody has won the token {batch.token}")
 
 
-async def load_values(refusals: Refusals, log: Source, follower: Follower) -> Values:
+async def load_values(refusals: Refusals, log: DurableLog, follower: Follower) -> Values:
     """Read what is stored of a route. Raises as `Follower.next`."""
     values = Values(follower.position)
     async for stored in follower.backlog():

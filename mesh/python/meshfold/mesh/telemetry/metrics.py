@@ -59,6 +59,7 @@ class _Collector:
         yield from _outbox_metrics(self._reports)
         yield from _work_metrics(self._reports)
         yield from _connector_metrics(self._reports)
+        yield from _link_metrics(self._reports)
         yield from _mesh_metrics(self._reports)
 
 
@@ -297,6 +298,47 @@ def _connector_metrics(reports: list[Report]) -> Iterator[Metric]:
         lambda row: None if row.worked_ms is None else row.worked_ms / 1000,
         "When its peer last gave or took something, Unix time.",
     )
+
+
+def _link_metrics(reports: list[Report]) -> Iterator[Metric]:
+    links = _Table(
+        ("node", "site"), [((report.name, link.site), link) for report in reports for link in report.links]
+    )
+    ways = _Table(
+        ("node", "site", "dir"),
+        [
+            ((*key, way), traffic)
+            for key, link in links.rows
+            for way, traffic in (("out", link.outgoing), ("in", link.incoming))
+        ],
+    )
+    yield links.gauge(
+        "meshfold_link_state", lambda link: {link.state: 1}, "State of the link to a site.", by="state"
+    )
+    yield links.gauge(
+        "meshfold_link_silent_seconds", lambda link: link.silent_s, "How long nothing has come from the site."
+    )
+    yield links.gauge(
+        "meshfold_link_overdue_seconds",
+        lambda link: link.overdue_s,
+        "How much longer that is than the rules allow.",
+    )
+    yield links.counter(
+        "meshfold_link_bytes",
+        lambda link: {"out": link.sent_bytes, "in": link.received_bytes},
+        "Bytes of all messages.",
+        by="dir",
+    )
+    yield links.gauge(
+        "meshfold_link_budget_bytes", lambda link: link.budget_bytes, "What may be sent in this period."
+    )
+    yield links.gauge("meshfold_link_spent_bytes", lambda link: link.spent_bytes, "What was sent in it.")
+    yield ways.counter(
+        "meshfold_link_delivered_events", lambda way: way.delivered, "Events that have crossed."
+    )
+    yield ways.counter("meshfold_link_missed_events", lambda way: way.missed, "Events that were given up.")
+    yield ways.gauge("meshfold_link_backlog_events", lambda way: way.backlog, "Events that wait.")
+    yield ways.gauge("meshfold_link_lag_seconds", lambda way: way.lag_s, "How long the oldest has waited.")
 
 
 def _latencies(rows: list[tuple[_Labels, BridgeRow]]) -> Metric:

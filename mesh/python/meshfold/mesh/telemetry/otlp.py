@@ -6,7 +6,9 @@ without counting them. The exporter is the standard one. It reads the `OTEL_EXPO
 
 from __future__ import annotations
 
+import contextlib
 import importlib
+import re
 import socket
 from collections.abc import Sequence
 from functools import lru_cache
@@ -15,6 +17,7 @@ from typing import Any, Protocol
 from meshfold.core import SpanRecord
 from meshfold.core.errors import ConfigError
 from meshfold.core.logs import get_logger
+from meshfold.mesh.protocol.traces import Span, TracedSpan
 from meshfold.mesh.telemetry.settings import GRPC, TelemetrySettings
 from meshfold.mesh.telemetry.spans import SpanAttributes, Value, describe
 
@@ -157,3 +160,37 @@ class SpanFactory:
             )
 
         return [build(record) for record in records]
+
+    def foreign(self, spans: Sequence[TracedSpan]) -> list[Any]:
+        """Return the spans of another site, with their own times. Those with invalid ids are left out."""
+        from opentelemetry.sdk.resources import Resource
+        from opentelemetry.sdk.trace import ReadableSpan
+        from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags
+
+        def context(trace: str, span: str) -> SpanContext:
+            if not (re.fullmatch("[0-9a-f]{32}", trace) and re.fullmatch("[0-9a-f]{16}", span)):
+                raise ValueError(trace)
+            return SpanContext(int(trace, 16), int(span, 16), False, TraceFlags(TraceFlags.SAMPLED))
+
+        def build(trace: str, span: Span) -> ReadableSpan:
+            node, _, site = span.service.rpartition("@")
+            names = {"service.namespace": site, "service.name": node, "service.instance.id": span.service}
+            return ReadableSpan(
+                span.name,
+                context=context(trace, span.span_id),
+                parent=None if span.parent is None else context(trace, span.parent),
+                resource=Resource(names),
+                attributes=span.attributes,
+                links=[Link(context(link.trace_id, link.span_id)) for link in span.links],
+                kind=SpanKind[span.kind],
+                status=Status(StatusCode.ERROR, span.error) if span.error else Status(),
+                start_time=span.start_ns,
+                end_time=span.end_ns,
+                instrumentation_scope=self._scope,
+            )
+
+        built: list[Any] = []
+        for traced in spans:
+            with contextlib.suppress(ValueError):
+                built.append(build(traced.trace_id, traced.span))
+        return built

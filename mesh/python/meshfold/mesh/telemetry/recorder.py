@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
 from meshfold.core import Graph, SpanRecord, SystemClock, Tracing
 from meshfold.core.logs import get_logger
+from meshfold.mesh.protocol.traces import TracedSpan
 from meshfold.mesh.telemetry.broker_hops import BrokerHops
 from meshfold.mesh.telemetry.otlp import OtlpExporter, SpanFactory, otlp_exporter
 from meshfold.mesh.telemetry.settings import TelemetrySettings
@@ -178,6 +179,16 @@ class Recorder:
     def kept(self) -> list[SpanRecord]:
         """See `SpanBuffer.kept`."""
         return self._buffer.kept()
+
+    def after(self, place: int, records_max: int) -> tuple[int, list[SpanRecord]]:
+        """See `SpanBuffer.after`."""
+        return self._buffer.after(place, records_max)
+
+    def export_foreign(self, spans: Sequence[TracedSpan]) -> bool:
+        """Export spans of another site, if this node exports any. Blocks. Return False if the receiver has not taken them."""
+        if self._exporter is None or self._factory is None:
+            return True
+        return self._exporter.export(self._factory.foreign(spans))
 
     def recent_traces(self) -> dict[str, str]:
         """See `SpanBuffer.recent_traces`."""

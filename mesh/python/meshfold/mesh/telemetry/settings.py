@@ -62,13 +62,13 @@ class TelemetrySettings:
         """
         ratio, roots_per_s = _sampler(environ)
         chosen = environ.get("OTEL_TRACES_EXPORTER", "otlp").strip() or "otlp"
-        if chosen not in ("otlp", "none"):
-            raise _refused("OTEL_TRACES_EXPORTER", chosen, "otlp or none")
+        if chosen not in ("otlp", "mesh", "none"):
+            raise _refused("OTEL_TRACES_EXPORTER", chosen, "otlp, mesh or none")
         disabled = environ.get("OTEL_SDK_DISABLED", "").strip().lower() == "true" or chosen == "none"
-        endpoint = None if disabled else _endpoint(environ)
+        endpoint = None if disabled or chosen == "mesh" else _endpoint(environ)
         delay_ms = _number(environ, "OTEL_BSP_SCHEDULE_DELAY", INTERVAL_S * 1000, 1, 60_000)
         return cls(
-            on=endpoint is not None,
+            on=endpoint is not None or (chosen == "mesh" and not disabled),
             endpoint=endpoint,
             protocol=_protocol(environ) if endpoint else HTTP,
             ratio=ratio,

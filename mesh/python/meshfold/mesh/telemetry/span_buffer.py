@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import Final
 
-from meshfold.core import SpanRecord, Tracing
+from meshfold.core import Address, SpanRecord, Tracing, event_id, event_span, parse_event_id
 
 __all__ = ("SpanBuffer",)
 
@@ -35,6 +35,7 @@ class SpanBuffer:
         self._others: list[Tracing] = []
         self._ended = (0, 0)
         self._kept: deque[SpanRecord] = deque(maxlen=KEPT_RECORDS)
+        self._kept_count = 0
         self._waiting: deque[SpanRecord] = deque()
         self._added: deque[SpanRecord] = deque()
         self._added_count = 0
@@ -49,7 +50,9 @@ class SpanBuffer:
             for tracing in self._others:
                 records += tracing.take(max(0, min(room - len(records), TAKE_RECORDS)))
             records += (self._added.popleft() for _ in range(min(len(self._added), room)))
+            records = list(map(_with_parent_at_home, records))
             self._kept.extend(records)
+            self._kept_count += len(records)
             self._waiting.extend(records)
             return bool(self._waiting)
 
@@ -67,6 +70,14 @@ class SpanBuffer:
         self.fill()
         with self._lock:
             return list(self._kept)
+
+    def after(self, place: int, records_max: int) -> tuple[int, list[SpanRecord]]:
+        """Return the oldest kept records behind the first `place` of all, and how many of all are before them."""
+        self.fill()
+        with self._lock:
+            dropped = self._kept_count - len(self._kept)
+            start = max(0, place - dropped)
+            return dropped + start, list(islice(self._kept, start, start + records_max))
 
     def recent_traces(self) -> dict[str, str]:
         """Return the id of the newest trace of each route among the last `EXEMPLAR_RECORDS` records."""
@@ -102,3 +113,12 @@ class SpanBuffer:
             counts = [self._ended, *(tracing.counts() for tracing in (self._tracing, *self._others))]
         recorded, dropped = (sum(column) for column in zip(*counts, strict=True))
         return recorded + self._added_count, dropped + self._added_dropped
+
+
+def _with_parent_at_home(record: SpanRecord) -> SpanRecord:
+    """An event of another site was published there under another id, from which the id of its span follows."""
+    if "@" not in record.route or record.kind not in ("process", "handle"):
+        return record
+    producer, incarnation, _, seq = parse_event_id(record.event)
+    at_home = event_id(producer, incarnation, Address.parse(record.route).home_tag, seq)
+    return record._replace(parent=event_span(at_home))

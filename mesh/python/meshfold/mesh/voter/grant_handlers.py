@@ -29,7 +29,6 @@ from meshfold.mesh.member.authorization import (
     require_action,
     require_admin,
 )
-from meshfold.mesh.member.enrolment.link_grants import is_link_grant
 from meshfold.mesh.member.route_claims import parse_address
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
@@ -73,7 +72,7 @@ from meshfold.mesh.rules.verbs import advice
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.credential_renewal import GRANTS, is_revoked, logged_grants
 from meshfold.mesh.voter.former_issuers import copies_of
-from meshfold.mesh.voter.renewal_terms import FOR_EVER, RENEWABLE, RenewalTerms, logged_terms
+from meshfold.mesh.voter.renewal_terms import RENEWABLE, RenewalTerms, logged_terms
 from meshfold.mesh.voter.replica_grants import ReplicaGrants
 from meshfold.security import Capability, Challenges, Grant, Identity, Link, Opener, tag_of
 from meshfold.security.grant import newest_generations
@@ -305,8 +304,6 @@ class GrantHandlers:
         if key not in self._log.state.values:
             if len(self._log.state.snapshot(GRANTS)) >= GRANTS_MAX:
                 raise FrameRejected("limit", f"more than {GRANTS_MAX} grants")
-            if is_link_grant(grant):
-                await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", FOR_EVER.encode())
             await self._held_rights.note(grant)
             await self._log.put(key, grant.raw)
 

@@ -30,6 +30,7 @@ from meshfold.mesh.protocol.rules import (
     RulesPlan,
     RulesText,
 )
+from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.rules import MeshRules, parse_rules
 from meshfold.mesh.rules.roles import date_text
@@ -171,6 +172,8 @@ def _changes(old: MeshRules, new: MeshRules, members: Sequence[str], now_ms: int
     future = dict.fromkeys(
         name for role in (*old.roles, *new.roles) for name in role.nodes if name not in known
     )
+    if not any(name.startswith(LINK_PREFIX) for name in members):
+        future[f"{LINK_PREFIX}*"] = None
     changes: dict[tuple[object, ...], RightsChange] = {}
     for name in (*members, *future):
         before = old.phrases_of(name, now_ms)

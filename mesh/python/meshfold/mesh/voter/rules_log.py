@@ -90,9 +90,17 @@ class RulesLog:
         """Whether a node has to hold a grant with these capabilities and terms."""
         return GrantedRights(grant.capabilities, terms.until_ms) in self.current.grants_of(node, now_ms)
 
+    def _site_bytes(self, site: str) -> int | None:
+        """Return the `store` of the first link that names a site."""
+        tables = (table for table in self.current.links if table.has(site) or site in table.origins)
+        return next((table.store_bytes for table in tables), None)
+
     def store_limit_bytes(self, node: str, pool_bytes: int) -> tuple[int, bool]:
-        """Return how much of the store the rules let a node use, and whether a role says so. Called for each stored message."""
+        """Return how much of the store the rules let a node or `@SITE` use, and whether a role says so. Called for each stored message."""
         rules = self.current
+        if node.startswith("@"):
+            size_bytes = self._site_bytes(node.removeprefix("@"))
+            return (pool_bytes, False) if size_bytes is None else (size_bytes, True)
         now_ms = self._clock.now_ms()
         share = self._shares.get(node)
         if share is None or now_ms >= share.until_ms:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
@@ -16,6 +16,7 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.protocol import links
 from meshfold.mesh.protocol.vouchers import SITE_OPEN, SITE_VOUCH
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
@@ -42,9 +43,6 @@ from meshfold.mesh.voter.rule_handlers import RuleHandlers
 from meshfold.mesh.voter.voter_changes import VoterChanges
 from meshfold.security import PolicyRecord
 
-if TYPE_CHECKING:
-    from meshfold.mesh.voter.site_handlers import SiteHandlers
-
 __all__ = ("VoterParts", "VoterServices")
 
 #: Seconds between two checks for work that the last leader left, and between two checks of the authority's folder.
@@ -54,6 +52,8 @@ FOLDER_S: Final = 5.0
 EXPECTED_S: Final = 1.0
 #: Seconds between two searches for grants that have expired.
 EXPIRY_S: Final = 1.0
+#: Seconds between two checks whether the links run.
+LINKS_S: Final = 3.0
 #: Seconds between two searches for grants that can be deleted.
 FORGET_S: Final = 600.0
 
@@ -110,8 +110,7 @@ class VoterServices:
         ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
         RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)
-        leader.serve(SITE_VOUCH, lambda sender, query: self._sites(control).vouch(sender, query))
-        leader.serve(SITE_OPEN, lambda sender, query: self._sites(control).open(sender, query))
+        self._serve_links(leader)
         self.keys = KeyHandlers(
             me, trust, sealing.opener, requester, leader, control, policy_sync, clock_check
         )
@@ -175,6 +174,7 @@ class VoterServices:
             problem="the grants do not follow the rules",
             quiet=TRANSIENT,
         )
+        scope.every("checking the links", LINKS_S, self._check_links, quiet=TRANSIENT, at_once=False)
         scope.every("new grants", EXPIRY_S, self._grants.notify_again)
         scope.every("consumers", EXPIRY_S, self.store.consumer_check.run_if_due, quiet=TRANSIENT)
         BackupSchedule(self._parts.me, self._parts.trust).start(scope)
@@ -189,11 +189,30 @@ class VoterServices:
         with contextlib.suppress(MeshfoldError, OSError):
             await asyncio.wait_for(self.expected.record(), EXPECTED_S)
 
-    def _sites(self, control: Control) -> SiteHandlers:
-        """A mesh without links does not load them."""
+    def _serve_links(self, leader: LeaderHandlers) -> None:
+        from meshfold.mesh.voter.link_handlers import LinkHandlers
         from meshfold.mesh.voter.site_handlers import SiteHandlers
 
-        return SiteHandlers(self._parts.trust.book, self._parts.records.audit, control)
+        parts = (self._parts.me.clock, self._parts.trust.book, self._parts.records.audit, self.control)
+        sites = SiteHandlers(*parts)
+        leader.serve(SITE_VOUCH, sites.vouch)
+        leader.serve(SITE_OPEN, sites.open)
+        leader.serve(links.LINK_REVOCATIONS, sites.revocations)
+        leader.serve(links.LINK_REVOKED, sites.revoked)
+        self._links = LinkHandlers(*parts)
+        leader.serve(links.LINK_INVITE, self._links.invite)
+        leader.serve(links.LINK_WITHDRAW, self._links.withdraw)
+        leader.serve(links.LINK_JOIN, self._links.join)
+        leader.serve(links.LINK_ADMIT, self._links.admit)
+        leader.serve(links.LINK_REMOVE, self._links.remove)
+        leader.serve(links.LINK_SITES, self._links.sites)
+        leader.serve(links.LINK_PLAN, self._links.plan)
+
+    async def _check_links(self) -> None:
+        if self.control.leads and (problem := await self._links.problem()):
+            self._scope.report("links", problem)
+        else:
+            self._scope.clear("links")
 
     async def _follow_leader(self) -> None:
         if self.control.log.status().leader is None:

@@ -102,6 +102,10 @@ def pattern_of(text: str, actions: Action) -> str:
     :raises ConfigError: if LEAD is combined with actions on routes
     :raises WiringError: if the text is neither a route nor a prefix
     """
+    if "@" in text:
+        from meshfold.mesh.rules.verbs import EVENTS, REQUESTS, route_pattern
+
+        return route_pattern(text, REQUESTS if actions & ~Action.DELEGATE == Action.WRITE_REQUEST else EVENTS)
     if text.count("/") == 2 and not text.endswith(">") and actions & ~Action.DELEGATE == Action.WRITE_REQUEST:
         return replace(Address.parse(text), plane="write", variant="request").text
     if text.endswith("/>"):

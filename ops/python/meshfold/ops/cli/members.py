@@ -178,7 +178,6 @@ def _check_invited(name: str | None, uses: int, *, operator: bool) -> str:
     from meshfold.core import escape_token
     from meshfold.mesh.member.enrolment.init_mesh import NAME_CHARS_MAX
     from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
-    from meshfold.mesh.protocol.site_names import LINK_PREFIX
     from meshfold.security.join import FLEET_SUFFIX_CHARS
 
     longest = NAME_CHARS_MAX - (FLEET_SUFFIX_CHARS + 1 if uses > 1 else 0)
@@ -186,10 +185,9 @@ def _check_invited(name: str | None, uses: int, *, operator: bool) -> str:
         raise ConfigError(
             f"{name!r} cannot be a node's name", fix=f"use a-z, 0-9 and -, at most {longest}", item="NAME"
         )
-    first = name if uses == 1 else f"{name}-"
-    if first == OPERATOR or first.startswith(LINK_PREFIX):
+    if name == OPERATOR and uses == 1:
         raise ConfigError(
-            f"the name {name!r} belongs to the mesh: commands run as {OPERATOR}, and links as {LINK_PREFIX}SITE",
+            f"the name {name!r} belongs to the mesh: commands run as {OPERATOR}",
             fix="choose another name",
             item="NAME",
         )

@@ -34,10 +34,13 @@ if TYPE_CHECKING:
 __all__ = ("run_in_foreground",)
 
 
-def run_in_foreground(config: Path | None, options: dict[str, Any], wait_s: float) -> None:
+def run_in_foreground(
+    config: Path | None, options: dict[str, Any], wait_s: float, *, announces: bool = True
+) -> None:
     """Run a node until SIGTERM, SIGINT or SIGHUP.
 
     :param wait_s: seconds to wait for the server, as `wait` of `Node.open`, also while it joins
+    :param announces: whether commands on this machine find the mesh through this process
     :raises ConfigError: for invalid settings, an unusable folder or an invalid token
     :raises MeshfoldError: as joining and entering the node do
     """
@@ -52,7 +55,7 @@ def run_in_foreground(config: Path | None, options: dict[str, Any], wait_s: floa
     # Process 1 of a container ignores signals without a handler. This one makes it stoppable while it joins and connects.
     while True:
         signal.signal(signal.SIGTERM, signal.default_int_handler)
-        asyncio.run(_run(config, options, settings, state_folder(Path(settings.dir)), app, wait_s))
+        asyncio.run(_run(config, options, settings, state_folder(Path(settings.dir)), app, wait_s, announces))
         if gateway is None or not gateway.take_wish_for_new_node():
             return
 
@@ -88,6 +91,7 @@ async def _run(
     folder: Path,
     app: Any,
     wait_s: float,
+    announces: bool,
 ) -> None:
     """Serve the health pages, join if the folder has no identity, and run the node."""
     node: Node | None = None
@@ -103,7 +107,8 @@ async def _run(
             return {node.name: None}
 
     async def ready(running: Node) -> None:
-        announced.save()
+        if announces:
+            announced.save()
         say(f"{running.name} runs in mesh {announced.mesh} as {running.id}")
         started.set()
 
@@ -121,7 +126,8 @@ async def _run(
         stack.enter_context(FolderLock(_folder_of(context, name), f"process that runs {name}"))
         node = await asyncio.to_thread(Node, name, context, wait_s=wait_s)
         announced = dataclasses.replace(context, pid=os.getpid(), created_ns=time.time_ns())
-        stack.callback(announced.unlink)
+        if announces:
+            stack.callback(announced.unlink)
         await run_node(node, app, on_ready=ready)
 
 

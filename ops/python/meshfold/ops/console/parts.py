@@ -7,13 +7,14 @@ from typing import Any, Final, TypeAlias
 from meshfold.mesh.protocol.call import Record
 from meshfold.mesh.protocol.flow_totals import FlowTotals, OutboxBacklog, Reading
 from meshfold.mesh.protocol.leaders import GroupState
-from meshfold.mesh.protocol.link_report import LaneRow, LinkReport
+from meshfold.mesh.protocol.link_summary import LinkSummary
 from meshfold.mesh.protocol.report import DiskSpace, TaskRow
 from meshfold.mesh.protocol.route_rows import RouteRow
 
 __all__ = (
     "CatalogPart",
     "FlowPart",
+    "LinksPart",
     "MeshPart",
     "SitePart",
     "StatusPart",
@@ -88,35 +89,29 @@ class StoredPart(Record, frozen=True):
 
 
 class SitePart(Record, frozen=True, kw_only=True):
-    """Another site, as the node at this end of its link reports it."""
+    """Another site, as the node that runs the links reports it."""
 
-    site: str
-    state: str
-    heard_ms: int
-    routes: list[LaneRow]
+    link: LinkSummary
     #: the last counts of both directions with their times, and the events per second that follow. The first answer has none
     samples: list[tuple[float, dict[str, int]]]
     rates: dict[str, float]
+
+
+class LinksPart(Record, frozen=True):
+    """The other sites, and routes that leave for them."""
+
+    sites: list[SitePart]
+    leaving: list[str]
     at: float
 
 
-SurveyPart: TypeAlias = MeshPart | StatusPart | TotalsPart | FlowPart | CatalogPart | StoredPart | SitePart
+SurveyPart: TypeAlias = MeshPart | StatusPart | TotalsPart | FlowPart | CatalogPart | StoredPart | LinksPart
 
 
-def site_of(link: LinkReport, before: SitePart | None, at: float, now: float) -> SitePart:
-    """Return the part for a link that was asked `at` some time, and has answered `now`."""
-    # The metadata of a route can travel ahead of it. Its events count once.
-    routes = [row for row in link.routes if not row.metadata]
-    counts = {way: sum(row.delivered for row in routes if row.direction == way) for way in ("in", "out")}
+def site_of(link: LinkSummary, before: SitePart | None, now: float) -> SitePart:
+    """Return the part for a link whose node has answered `now`."""
+    counts = {"in": link.incoming.delivered, "out": link.outgoing.delivered}
     samples = [*(before.samples if before else ()), (now, counts)][-SAMPLES_MAX:]
     begun, first = samples[0]
     rates = {way: max(0, counts[way] - first[way]) / (now - begun) for way in counts if now > begun}
-    return SitePart(
-        site=link.site,
-        state=link.state,
-        heard_ms=link.heard_ms,
-        routes=routes,
-        samples=samples,
-        rates=rates,
-        at=at,
-    )
+    return SitePart(link=link, samples=samples, rates=rates)

@@ -22,14 +22,15 @@ from meshfold.mesh.node.inspector import Peer
 from meshfold.mesh.protocol.call import Answers
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING, backlogs_of, readings_of
 from meshfold.mesh.protocol.leaders import groups_of
+from meshfold.mesh.protocol.links import LINK_SHOW, AskSite
 from meshfold.mesh.protocol.problem import ProblemKind, lines_of
 from meshfold.mesh.protocol.report import REPORT, AskReport, Report
 from meshfold.mesh.protocol.route_rows import ONLY_MAX, AskRows
 from meshfold.ops.console.parts import (
     CatalogPart,
     FlowPart,
+    LinksPart,
     MeshPart,
-    SitePart,
     StatusPart,
     StoredPart,
     SurveyPart,
@@ -56,6 +57,8 @@ WATCH_S: Final = 5.0
 WATCHED_MAX: Final = ONLY_MAX
 #: The period of what is expensive to answer and changes slowly, while a page shows it.
 SLOW_S: Final = 1.0
+#: Sites that are asked which routes leave for them. The sites of a fleet mostly get the same.
+DETAILED_SITES_MAX = 4
 
 
 class Survey:
@@ -234,12 +237,18 @@ class Survey:
                 self._schedule.expire(("flow", member.name))
         return totals
 
-    async def _link(self, member: Peer, at: float) -> SitePart | None:
-        link = (await member.ask(REPORT, AskReport(elections=False))).link
+    async def _link(self, member: Peer, at: float) -> LinksPart | None:
+        links = (await member.ask(REPORT, AskReport(elections=False))).links
+        if not links:
+            return None  # it is a standby
         before = self.parts.get(f"link/{member.name}")
-        if link is None:
-            return None  # the node has such a name, but runs no link
-        return site_of(link, before if isinstance(before, SitePart) else None, at, time.monotonic())
+        known = {site.link.site: site for site in before.sites} if isinstance(before, LinksPart) else {}
+        now = time.monotonic()
+        leaving: set[str] = set()
+        for link in [link for link in links if link.outgoing.routes][:DETAILED_SITES_MAX]:
+            lanes = (await member.ask(LINK_SHOW, AskSite(link.site))).routes
+            leaving.update(lane.route for lane in lanes if lane.direction == "out")
+        return LinksPart([site_of(link, known.get(link.site), now) for link in links], sorted(leaving), at)
 
     def _summarize(self) -> None:
         inspector = self._node.inspector

@@ -23,7 +23,10 @@ from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, Fetch
 from meshfold.core.payloads.reference import Reference
 from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.protocol.invocations import TIMEOUT_S_MAX
+from meshfold.mesh.protocol.links import SITE_PAYLOAD, SiteChunk
 from meshfold.mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
+from meshfold.mesh.rpc.link_runner import LinkRunner
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.security import Identity
 
@@ -63,7 +66,9 @@ class PayloadClient:
         requester: Requester,
         members: Members,
         store: ChunkStore,
+        link_runner: LinkRunner,
     ) -> None:
+        self._link_runner = link_runner
         self._node_name = node_name
         self._graph = graph
         self._trust = trust
@@ -112,8 +117,8 @@ class PayloadClient:
     async def _fetch(self, event: Event[Any], places: list[Place], number: int, timeout_s: float) -> bytes:
         self._trust.require(Action.PAYLOAD_OPEN, event.route)
         if not places:
-            # Only files are stored.
-            is_file = Reference.parse(event.payload_reference or "").root
+            # Only files are stored, and only at their own site.
+            is_file = event.site is None and Reference.parse(event.payload_reference or "").root
             places += (self._ask_owner, self._store.fetch_chunk) if is_file else (self._ask_owner,)
         data = b""
         while True:
@@ -126,11 +131,16 @@ class PayloadClient:
                 return data
 
     async def _ask_owner(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart:
-        owner = self._trust.directory.lookup(event.producer) or await self._members.find(
-            id=event.producer.hex()
-        )
+        if event.site is None:
+            return await self.ask_producer(event.producer, query, timeout_s)
+        request = SiteChunk(query, event.producer, min(timeout_s, TIMEOUT_S_MAX))
+        return await self._requester.ask(await self._link_runner.find(), SITE_PAYLOAD, request, timeout_s + 1)
+
+    async def ask_producer(self, producer: bytes, query: ChunkQuery, timeout_s: float) -> ChunkPart:
+        """Ask a node of this mesh once. Raises as `Requester.ask`."""
+        owner = self._trust.directory.lookup(producer) or await self._members.find(id=producer.hex())
         if owner is None:
-            raise TransportTimeout("it is not running", subject=event.route.text, timeout_s=timeout_s)
+            raise TransportTimeout("it is not running", subject=query.route, timeout_s=timeout_s)
         return await self._requester.ask(owner, PAYLOAD, query, timeout_s)
 
     async def _ask(

@@ -2,8 +2,8 @@
 
 The name decides the first grant. `outsider` gets none. Any other name owns the routes whose owner token is that name. In an open
 mesh it may also read everything, make and serve every call, and lead every election.
-`operator` may administer everything. A name that begins with `link-` only
-owns its routes. Reserved names are refused. The rules add further grants.
+`operator` may administer everything. A name that begins with `link-` may
+run the links, and store what other sites send. Reserved names are refused. The rules add further grants.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
+from meshfold.consensus import election_address
 from meshfold.core import escape_token
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import LAYERS, PLANES, Action
@@ -29,7 +30,7 @@ from meshfold.mesh.member.enrolment.grant_files import (
 )
 from meshfold.mesh.member.enrolment.permissions import permissions
 from meshfold.mesh.member.enrolment.restart_state import RestartState
-from meshfold.mesh.protocol.site_names import LINK_PREFIX
+from meshfold.mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION, MIRRORS, SPANS
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.rules.reserved_names import RESERVED_NAMES, refuse_reserved_name
 from meshfold.mesh.rules.verbs import ADMIN, CALLS, READING
@@ -213,12 +214,17 @@ def capabilities_for(name: str, *, is_open: bool, operator: bool = False) -> tup
     if name == OUTSIDER or name in RESERVED_NAMES:
         return ()
     if name.startswith(LINK_PREFIX) and not operator:
-        return (Capability(Action.OWN, f"read.logical.{escape_token(name)}.>"),)
+        return (
+            Capability(Action.OWN | READING, f"{MIRRORS}.>"),
+            Capability(Action.OWN | READING, SPANS.text),
+            Capability(Action.LEAD, election_address(LINKS_ELECTION).text),
+        )
     if operator:
         return (ADMIN, *ownership_of(name))
     if is_open:
         all_calls = Capability(Action.WRITE_REQUEST | Action.OWN, f"{CALLS}.>")
-        return (Capability(READING | Action.LEAD, ">"), all_calls, *ownership_of(name))
+        at_sites = Capability(Action.WRITE_REQUEST, "query.site.>")
+        return (Capability(READING | Action.LEAD, ">"), all_calls, at_sites, *ownership_of(name))
     # Its events, and its keys in the control log.
     own = (f"{start}.{escape_token(name)}.>" for start in ("read.logical", "state.internal"))
     return (*(Capability(READING, pattern) for pattern in own), *ownership_of(name))
@@ -231,7 +237,7 @@ def ownership_of(name: str) -> tuple[Capability, ...]:
         Capability(Action.OWN, f"{plane}.{layer}.{owner}.>")
         for plane in PLANES
         for layer in LAYERS
-        if layer != "shadow" or plane == "write"
+        if layer != "site" and (layer != "shadow" or plane == "write")
     )
 
 

@@ -9,13 +9,14 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
 from meshfold.core import Address, Route, Schema
-from meshfold.core.concurrency.tasks import wait_for_event
+from meshfold.core.concurrency.tasks import first_of, wait_for_event
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.base.user_modules import import_user_module
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.apps.host_sampler import Sampler, routes_of
 from meshfold.mesh.node.running import run_node
 from meshfold.mesh.protocol.route_rows import ONLY_MAX, AskRows
+from meshfold.mesh.protocol.site_names import LINK_PREFIX
 
 __all__ = ("App", "load_app", "run_node")
 
@@ -70,7 +71,10 @@ async def _shared(node: Node, wanted: Collection[str]) -> dict[str, Route[Any]]:
     }
 
 
-async def _idle(node: Node, stop: asyncio.Event) -> None:
+async def _without_app(node: Node, stop: asyncio.Event) -> None:
+    """A node whose name begins with `link-` runs the links."""
+    if node.name.startswith(LINK_PREFIX):
+        await first_of(node.run_links(), stop.wait())
     await stop.wait()
 
 
@@ -79,12 +83,10 @@ def load_app(name: str | None, read: list[str]) -> App:
 
     :raises ConfigError: if there is no such app, or it is not an `async def app(node, stop)`
     """
-    if name is None:
-        return reader(read) if read else _idle
+    if name is None or name == "reader":
+        return reader(read) if read else _without_app
     if name == "sampler":
         return sampler
-    if name == "reader":
-        return reader(read)
     module, _, attribute = name.partition(":")
     try:
         app: Any = getattr(import_user_module(module, "app"), attribute)

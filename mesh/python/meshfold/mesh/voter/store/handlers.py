@@ -25,7 +25,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import Nothing
 from meshfold.mesh.protocol.paging import ROUTES_MAX
-from meshfold.mesh.protocol.site_names import LINK_PREFIX
+from meshfold.mesh.protocol.site_names import LINK_PREFIX, account_of, is_mirror
 from meshfold.mesh.protocol.store import (
     DURABLE_CHECK,
     DURABLE_CHUNK,
@@ -194,7 +194,7 @@ class StoreHandlers:
                 ledger.declared(text, sender.tag),
                 schema_id=identity_of(query.schema),
                 retention=record.retention,
-                quota=ledger.quota(sender.name),
+                quota=ledger.quota(account_of(text, sender.name)),
                 last_run=ledger.last_run(text, sender.tag),
                 key_epochs=self._trust.policy.record.epochs.vector(address.tokens, self._me.clock.now_ms()),
             )
@@ -229,7 +229,9 @@ class StoreHandlers:
             _check_fits(query, token, known)
         if query.token and (known is None or token.number > known.token):
             check_leadership(query.proof, self._trust.voters, sender.tag, token.election, token.number)
-        schemas = admit_schema(query.route, query.schema, () if known is None else known.schemas)
+        # The voters of its own site have judged the schemas of a mirror, and its vouchers describe them.
+        earlier = () if known is None or is_mirror(query.route) else known.schemas
+        schemas = admit_schema(query.route, query.schema, earlier)
         schema: dict[str, object] = query.schema
         if len(msgspec.json.encode(schema)) > SCHEMA_BYTES_MAX:
             schema = {"name": str(schema["name"])[:200], "version": schema["version"]}
@@ -339,7 +341,7 @@ class StoreHandlers:
         """Answer `durable_generation`."""
         self._require(sender, Action.META_READ, query.route)
         ledger = await self._keeper.ledger()
-        return Generation(ledger.head.generation, ledger.quota(sender.name))
+        return Generation(ledger.head.generation, ledger.quota(account_of(query.route, sender.name)))
 
     async def check(self, sender: Identity, query: CheckStream) -> Checked:
         """Answer `durable_check`. A link names its last entries, because the ledger misses only what it has counted."""
@@ -460,7 +462,7 @@ class StoreHandlers:
 
 
 def _check_fits(query: Declare, token: Token, known: RouteRecord) -> None:
-    if (query.contract == "latest") != (known.contract == "latest"):
+    if (query.contract == "latest") != (known.contract == "latest") and not is_mirror(query.route):
         raise WiringError(
             f"{query.route} is stored with the contract {known.contract}, not {query.contract}",
             fix="use another route, or remove its events with `meshfold route purge`",

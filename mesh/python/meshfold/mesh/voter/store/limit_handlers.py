@@ -13,6 +13,7 @@ from meshfold.core.errors import TooLarge, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_admin
 from meshfold.mesh.protocol.call import Nothing
+from meshfold.mesh.protocol.site_names import account_of
 from meshfold.mesh.protocol.store import (
     DURABLE_KEEP,
     DURABLE_QUOTA,
@@ -71,7 +72,7 @@ class LimitHandlers:
         ledger = await self._keeper.ledger()
         if not ledger.quotas.measured_bytes:
             await self._gauge.measure_if_due(ledger)
-        return ledger.quota(sender.name)
+        return ledger.quota(account_of(query.route, sender.name))
 
     async def usage(self, sender: Identity, query: Nothing) -> StoreUsage:
         """Answer `durable_usage`: the nodes that use most, and all with a fixed quota."""

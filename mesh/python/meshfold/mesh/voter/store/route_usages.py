@@ -12,6 +12,7 @@ from typing import Final
 
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.mesh.protocol.replicas import member_of
+from meshfold.mesh.protocol.site_names import account_of, is_mirror
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.voter.store.catalog import RouteRecord, StoreCatalog, StreamHead
@@ -67,7 +68,9 @@ class RouteUsages:
         return self._usages[address]
 
     def name_of(self, address: str, tag: bytes) -> str:
-        """The name of a writer of a route, under which it is charged. For a replica, that of its member."""
+        """The name of a writer of a route, under which it is charged. For a replica, that of its member; for a link, that of the site."""
+        if is_mirror(address):
+            return account_of(address, "")
         if tag not in self._names:
             writer = self._catalog.writer(address, tag)
             if writer is None:

@@ -74,7 +74,7 @@ export function meshOf(parts) {
       totals: flow.routes.length ? parts[`totals/${name}`] : undefined,
       outboxes: flow.outboxes ?? [],
       watched: parts[`watched/${name}`] ?? NOTHING,
-      site: parts[`link/${name}`],
+      links: parts[`link/${name}`],
       shares: (parts[`catalog/${name}`] ?? NOTHING).routes,
       schemas: parts[`catalog/${name}`]?.schemas,
       silent: mesh.silent.includes(name),

@@ -26,11 +26,11 @@ const NODES = [
 const SITES = [
   ["Site", (site) => html`<b>${site.site}</b>`],
   ["Link", (site) => badge(site.state, SITE_TONES[site.state])],
-  ["Last contact", (site) => (site.heard_ms ? new Date(site.heard_ms).toLocaleString("sv") : "never")],
-  ["Routes", (site) => count(site.routes.length), "number"],
-  ...[["Delivered", "delivered"], ["Waiting", "backlog"], ["Missed", "missed"]].map(([title, field]) => [
-    title, (site) => count(sum(site.routes, (row) => row[field])), "number",
+  ["Silent for", (site) => (site.state === "waiting" ? "never heard" : duration(1000 * site.silent_s)), "number"],
+  ...[["Routes", "routes"], ["Delivered", "delivered"], ["Waiting", "backlog"], ["Missed", "missed"]].map(([title, field]) => [
+    title, (site) => count(sum([site.outgoing, site.incoming], (sums) => sums[field])), "number",
   ]),
+  ["Why", (site) => site.reason || "–"],
 ];
 const TASKS = [
   ["Work", (task) => html`<b>${task.work}</b>`],
@@ -44,7 +44,7 @@ const TASKS = [
 
 export function HealthView({ mesh }) {
   useWatch(() => ["health"]);
-  const sites = mesh.nodes.map((node) => node.site).filter(Boolean);
+  const sites = mesh.nodes.flatMap(({ links }) => (links?.sites ?? []).map(({ link }) => ({ ...link, at: links.at })));
   const aged = (all, answer) => [...all, ["Age", (row) => age(mesh, [answer(row)].filter(Boolean)), "number"]];
   const columns = mesh.administers ? [...GROUPS, ["Change", stepDown]] : GROUPS;
   const tasks = mesh.nodes.flatMap(({ name, status }) => (status?.work ?? []).map((task) => ({ ...task, node: name })));

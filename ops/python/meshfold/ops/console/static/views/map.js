@@ -9,7 +9,7 @@ import { Card, Figures, Head, Icon, SITE_TONES, age } from "../parts.js";
 const width = (hz) => Math.min(9, 1 + 1.8 * Math.log10(1 + hz)).toFixed(1);
 
 function box(node) {
-  const work = [node.voter && "voter", node.site && "link", node.shares.length && `shares ${node.shares.length}`, node.readings.length && `reads ${node.readings.length}`];
+  const work = [node.voter && "voter", node.links && "links", node.shares.length && `shares ${node.shares.length}`, node.readings.length && `reads ${node.readings.length}`];
   const detail = node.leads.length ? `leads ${node.leads.join(", ")}` : work.filter(Boolean).join(" · ") || "no routes";
   return {
     id: node.name,
@@ -36,23 +36,28 @@ function line(link, shares = []) {
   };
 }
 
-const siteBox = ({ name, site }) => ({
-  id: `site of ${name}`, title: site.site, detail: `site · ${site.state}`, icon: "site", tone: SITE_TONES[site.state], href: "#/health",
-});
+const siteBoxes = ({ links }) => links.sites.map(({ link }) => ({
+  id: `site ${link.site}`, title: link.site, detail: `site · ${link.state}`, icon: "site", tone: SITE_TONES[link.state], href: "#/health",
+}));
 
-/** A line for each direction of a link, and thin ones from the owners of the routes that leave. */
-function siteLines({ name, site }, nodes) {
-  const ways = Object.groupBy(site.routes, (row) => row.direction);
-  const leaving = new Set(ways.out?.map((row) => row.route));
-  const feeding = nodes.filter((node) => node.name !== name && node.shares.some((row) => leaving.has(row.route)));
-  const across = Object.entries(site.routes.length ? ways : { out: [] }).map(([way, rows]) => {
-    const [from, to] = way === "out" ? [name, `site of ${name}`] : [`site of ${name}`, name];
-    const about = `${way === "out" ? "To" : "From"} ${site.site}: ${plural(rows.length, "route")}, ${count(sum(rows, (row) => row.backlog))} waiting`;
-    const hz = site.rates[way];
-    return { from, to, about, label: hz === undefined ? "…" : rate(hz), width: width(hz ?? 0), tone: SITE_TONES[site.state], icon: "access", href: "#/health" };
+/** A line for each direction of the link to one site. */
+function linesAcross(name, { link, rates }) {
+  const ways = [["out", link.outgoing], ["in", link.incoming]];
+  const used = ways.filter(([, sums]) => sums.routes);
+  return (used.length ? used : ways.slice(0, 1)).map(([way, sums]) => {
+    const [from, to] = way === "out" ? [name, `site ${link.site}`] : [`site ${link.site}`, name];
+    const about = `${way === "out" ? "To" : "From"} ${link.site}: ${plural(sums.routes, "route")}, ${count(sums.backlog)} waiting`;
+    const hz = rates[way];
+    return { from, to, about, label: hz === undefined ? "…" : rate(hz), width: width(hz ?? 0), tone: SITE_TONES[link.state], icon: "access", href: "#/health" };
   });
+}
+
+/** The lines to all sites, and thin ones from the owners of the routes that leave. */
+function siteLines({ name, links }, nodes) {
+  const leaving = new Set(links.leaving);
+  const feeding = nodes.filter((node) => node.name !== name && node.shares.some((row) => leaving.has(row.route)));
   const stored = (node) => ({ from: node.name, to: name, label: "stored", width: 1, tone: "plain", about: `${name} reads routes of ${node.name} from the broker's store` });
-  return [...across, ...feeding.map(stored)];
+  return [...links.sites.flatMap((site) => linesAcross(name, site)), ...feeding.map(stored)];
 }
 
 export function MapView({ mesh }) {
@@ -61,7 +66,7 @@ export function MapView({ mesh }) {
   const total = (field) => sum(totals, (one) => one[field]);
   const shares = new Map(mesh.nodes.map((node) => [node.name, node.shares]));
   const shared = useMemo(() => new Set([...shares.values()].flat().map((row) => row.route)).size, [...shares.values()]);
-  const ends = mesh.nodes.filter((node) => node.site);
+  const ends = mesh.nodes.filter((node) => node.links);
   const lines = [...ends.flatMap((end) => siteLines(end, mesh.nodes)), ...mesh.nodes.flatMap(linksOf).map((link) => line(link, shares.get(link.from)))];
   const figures = [
     ["Nodes that answer", `${mesh.nodes.length - mesh.silent.length} of ${mesh.nodes.length}`, mesh.silent.length && "bad"],
@@ -77,7 +82,7 @@ export function MapView({ mesh }) {
     <//>
     <${Figures} items=${figures} />
     <${Card} title="Machines, nodes and sites">
-      <${Diagram} label="Map of the mesh" boxes=${[...mesh.nodes.map(box), ...ends.map(siteBox)]} lines=${lines} />
+      <${Diagram} label="Map of the mesh" boxes=${[...mesh.nodes.map(box), ...ends.flatMap(siteBoxes)]} lines=${lines} />
       <p class="legend">
         <span>Wider lines carry more</span>
         <span><i class="good" />keeps up</span><span><i class="warn" />1 s behind</span><span><i class="bad" />10 s behind</span>

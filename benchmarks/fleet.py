@@ -1,0 +1,135 @@
+"""What fifty idle edges cost their centre: `python -m benchmarks.fleet [EDGES]`.
+
+The centre is this process with its voter, its broker, and `meshfold link run` with the relay that it starts. The edges are whole meshes
+that share one more process. Each has joined with the same token, and has sent events on two routes. All options are the defaults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+import meshfold as mf
+import psutil
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
+from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
+
+from benchmarks.reference import ROOT, Result
+
+__all__ = ("run_fleet",)
+
+WAIT_S = 300
+ROUTES = (mf.route("sensor/water/level", float, keep="1d"), mf.route("sensor/gate/opening", float, keep="1d"))
+EDGE_RULES = '[links.centre]\nsends = ["sensor/>"]\n'
+
+
+class Use(NamedTuple):
+    """Of some processes together."""
+
+    memory_mb: float
+    processor_s: float
+
+    @classmethod
+    def of_centre(cls, edges_pid: int = 0) -> Use:
+        """Measure this process and those below it, apart from the edges."""
+        me = psutil.Process()
+        tops = [child for child in me.children() if child.pid != edges_pid]
+        processes = [me, *tops, *(child for top in tops for child in top.children(recursive=True))]
+        return cls(
+            sum(process.memory_info().rss for process in processes) / 1e6,
+            sum(sum(process.cpu_times()[:2]) for process in processes),
+        )
+
+
+async def _run_edges(folder: Path, count: int) -> None:
+    """Say when all events have arrived, and run until the input ends."""
+    async with contextlib.AsyncExitStack() as stack:
+        for number in range(count):
+            name = f"edge-{number}"
+            mesh = stack.enter_context(LocalMesh(folder / name, name=name))
+            hub = await stack.enter_async_context(mesh.node("hub"))
+            await hub.query(RULES_APPLY, RulesText(EDGE_RULES))
+            await hub.query(LINK_JOIN, JoinSite((folder / "token").read_text(), name))
+            link = await stack.enter_async_context(mesh.node("link-1"))
+            stack.callback(asyncio.create_task(link.run_links()).cancel)
+            async with mesh.node("sensor") as sensor:
+                await asyncio.gather(
+                    *(sensor.publish(r, 1.0, until="replicated", timeout=WAIT_S) for r in ROUTES)
+                )
+        sys.stdout.write("sent\n")
+        sys.stdout.flush()
+        await asyncio.to_thread(sys.stdin.read)
+
+
+def _free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+async def _measure(folder: Path, count: int, seconds: float) -> list[Result]:
+    async with contextlib.AsyncExitStack() as stack:
+        mesh = stack.enter_context(LocalMesh(folder / "centre", name="centre"))
+        hub = await stack.enter_async_context(mesh.node("hub"))
+        alone = Use.of_centre()
+        rules = f'[links.edges]\nsites = ["edge-*"]\nlisten = "127.0.0.1:{_free_port()}"\n'
+        await hub.query(RULES_APPLY, RulesText(rules))
+        (folder / "token").write_text(
+            (await hub.query(LINK_INVITE, InviteSites("edges", "centre", count))).token
+        )
+        link = await asyncio.create_subprocess_exec(
+            sys.executable,
+            "-m",
+            "meshfold.mesh",
+            "link",
+            "run",
+            "--context",
+            "centre",
+            stderr=subprocess.DEVNULL,
+        )
+        stack.push_async_callback(link.wait)
+        stack.callback(link.terminate)
+        command = (sys.executable, "-m", "benchmarks.fleet", str(count), str(folder))
+        edges = await asyncio.create_subprocess_exec(
+            *command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
+        stack.push_async_callback(edges.communicate, b"end")
+        if edges.stdout is None or not await edges.stdout.readline():
+            raise RuntimeError("the edges have failed")
+        await asyncio.sleep(seconds / 2)
+        before = Use.of_centre(edges.pid)
+        began = time.monotonic()
+        await asyncio.sleep(seconds)
+        after = Use.of_centre(edges.pid)
+        cores = (after.processor_s - before.processor_s) / (time.monotonic() - began)
+    return [
+        Result.at_most(
+            f"{count} idle edges: more memory at the centre", "MB", [after.memory_mb - alone.memory_mb], 300
+        ),
+        Result.at_most(f"{count} idle edges: the whole centre", "% of a core", [100 * cores], 10),
+    ]
+
+
+def run_fleet(*, quick: bool, edges: int = 50) -> list[Result]:
+    """Return the figures. With `quick` there are two edges."""
+    with tempfile.TemporaryDirectory() as folder:
+        os.environ["MESHFOLD_CONTEXTS"] = str(Path(folder, "contexts"))
+        return asyncio.run(_measure(Path(folder), 2 if quick else edges, 2 if quick else 60))
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case [count, folder]:
+            asyncio.run(_run_edges(Path(folder), int(count)))
+        case counts:
+            for result in run_fleet(quick=False, edges=int(counts[0]) if counts else 50):
+                sys.stdout.write(f"{result.case}: {result.value:.1f} {result.unit}\n")

@@ -1,0 +1,142 @@
+"""`Door`: a connection to a relay, for all sites that have joined one link, or for one site that this one has joined."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, WiringError
+from meshfold.core.logs import get_logger
+from meshfold.mesh.protocol.links import LINK_ADMIT, AdmitSite, LinkedSite, PlannedLink
+from meshfold.mesh.sites.link import RETRY_S
+from meshfold.mesh.sites.listener import serve
+from meshfold.mesh.sites.parts import Parts
+from meshfold.mesh.sites.relay_access import RelayAccess
+from meshfold.mesh.sites.relay_connection import RelayConnection, caller
+from meshfold.security.tunnel import Application, Card, LinkKey, read_application
+
+__all__ = ("Door", "DoorPlan")
+
+#: Sites that wait for the voters' decision at once. Others say hello again.
+ADMITTING_MAX: Final = 16
+#: Refusals that are logged in one run, each once.
+LOGGED_MAX: Final = 256
+
+_log = get_logger("meshfold.mesh")
+
+
+class DoorPlan(NamedTuple):
+    """All that a door depends on."""
+
+    link: str
+    url: str
+    listen: str
+    ours: Card
+    #: the card of the site that this one has joined; None if others join here
+    theirs: Card | None
+
+    @classmethod
+    def of(cls, link: PlannedLink, site: LinkedSite | None) -> DoorPlan:
+        """Return the door of a site. None stands for one that is still to join."""
+        table = link.table
+        has_joined = site is not None and bool(site.application)
+        url = table.relay or (site.relay if site is not None else "")
+        url = f"nats://{table.listen}" if table.listen else url
+        return cls(table.name, url, table.listen, link.card, site.card if site and has_joined else None)
+
+
+class Door:
+    """Stays connected until its scope closes, and passes the applications of unknown sites to the voters.
+
+    :param on_problem: is called when `problems` has changed
+    :param on_admitted: is called when the voters have admitted a site
+    """
+
+    def __init__(
+        self,
+        parts: Parts,
+        scope: Scope,
+        plan: DoorPlan,
+        seed: bytes,
+        access: RelayAccess,
+        *,
+        on_problem: Callable[[], None],
+        on_admitted: Callable[[], None],
+    ) -> None:
+        self._parts = parts
+        self.scope = scope
+        self._plan = plan
+        self._key = LinkKey(seed)
+        self._on_problem = on_problem
+        self._on_admitted = on_admitted
+        self._admitting: set[str] = set()
+        #: by caller: the hellos of sites that were admitted, until their ends run
+        self._hellos: dict[str, bytes] = {}
+        self._logged: set[str] = set()
+        self.problems = {"relay": "", "server": ""}
+        self.relay = RelayConnection(
+            scope,
+            plan.theirs or plan.ours,
+            joiner=plan.theirs and plan.ours,
+            note=partial(self._note, "relay"),
+            stranger=self._meet,
+        )
+        if plan.listen:
+            scope.every("listening", RETRY_S, self._listen)
+        scope.every("connecting", RETRY_S, partial(self._connect, access))
+
+    def _note(self, subject: str, problem: str = "") -> None:
+        if self.problems[subject] == problem:
+            return
+        self.problems[subject] = problem
+        self._on_problem()
+        if not problem:
+            self.scope.clear(subject)
+        elif self._plan.theirs is None:
+            # A site that has joined may be offline for as long as the rules say. One that others join has to be there.
+            self.scope.report(subject, f"the {subject} of the link {self._plan.link}: {problem}")
+
+    async def _connect(self, access: RelayAccess) -> None:
+        try:
+            await self.relay.run(self._plan.url, access, partial(self._note, "relay"))
+        except ConfigError as error:
+            self._note("relay", str(error))
+
+    async def _listen(self) -> None:
+        folder = self._parts.me.store.restart_state.folder / "relays" / self._plan.link
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        try:
+            await serve(folder, self._plan.listen, self.relay.pattern, partial(self._note, "server"))
+        except MeshfoldError as error:
+            self._note("server", str(error))
+
+    def take_hello(self, card: Card) -> bytes | None:
+        """Remove and return the hello with which a site was just admitted. It need not be repeated then."""
+        return self._hellos.pop(caller(card), None)
+
+    def _meet(self, name: str, hello: bytes) -> None:
+        if self._plan.theirs is not None or name in self._admitting or len(self._admitting) >= ADMITTING_MAX:
+            return
+        try:
+            application = read_application(self._key, hello)
+        except FrameRejected as error:
+            self._parts.records.refusals.reject(error.reason, f"the link {self._plan.link}")
+            return
+        if caller(application.card) == name:
+            self._admitting.add(name)
+            self.scope.isolate("admitting a site", self._admit(name, hello, application))
+
+    async def _admit(self, name: str, hello: bytes, application: Application) -> None:
+        try:
+            await self._parts.voter_client.ask(LINK_ADMIT, AdmitSite(self._plan.link, hello))
+            self._hellos[name] = hello
+            self._on_admitted()
+        except (ConfigError, WiringError) as error:
+            self.relay.send(name, application.refuse(error.what))
+            if error.what not in self._logged and len(self._logged) < LOGGED_MAX:
+                self._logged.add(error.what)
+                _log.warning("the link %s has refused a site: %s", self._plan.link, error)
+        finally:
+            self._admitting.discard(name)

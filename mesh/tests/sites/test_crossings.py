@@ -1,0 +1,187 @@
+"""What crosses a link beside the events, in the simulation: calls, write requests, payloads, revocations and spans."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import meshfold as mf
+import pytest
+from meshfold.core import Event, WriteBinding
+from meshfold.core.errors import GrantDenied, TransportTimeout
+from meshfold.mesh.protocol.site_names import mirror_of
+from meshfold.mesh.protocol.traces import AskTrace
+from meshfold.mesh.sites.folder import LinkFolder
+from meshfold.mesh.sites.journal import open_journal
+from meshfold.mesh.sites.mirror import wrap
+from meshfold.mesh.store import Retention
+from meshfold.ops.lookup.traces import find_spans
+from meshfold.testing import SimulatedMesh
+from node_parts import parts_of
+
+STOP = mf.call("press/control/stop", int, str)
+RESET = mf.call("press/private/reset", int, str)
+SPEED = WriteBinding.logical("press", "control", "speed", schema=mf.Schema.int())
+STROKES = mf.route("press/ram/strokes", int, keep="7d")
+PICTURES = mf.route("press/camera/picture", bytes, keep="7d", layer="bulk")
+
+
+async def edge_of(centre: SimulatedMesh, options: str = "") -> SimulatedMesh:
+    edge = await centre.add_site("edge")
+    await centre.link(edge, back=["press/>", PICTURES.address], options=options)
+    return edge
+
+
+async def test_a_call_crosses_with_its_answer_or_its_error_if_the_rules_serve_it(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    centre = simulated_mesh
+    edge = await edge_of(centre, 'serves = ["press/control/>"]')
+    press = await edge.start("press")
+    office = await centre.start("office")
+
+    async def stop(seconds: int) -> str:
+        if seconds < 0:
+            raise ValueError("that is in the past")
+        return f"stopped for {seconds} s"
+
+    with pytest.raises(TransportTimeout, match="no node there serves it") as refused:
+        await office.call(STOP.at_site("edge"), 5)
+    assert not refused.value.fields["may_have_run"]
+    press.serve(STOP)(stop)
+    press.serve(RESET)(stop)
+    assert await office.call(STOP.at_site("edge"), 5) == "stopped for 5 s"
+    with pytest.raises(ValueError, match="in the past"):
+        await office.call(STOP.at_site("edge"), -1)
+    with pytest.raises(GrantDenied, match="`serves`"):
+        await office.call(RESET.at_site("edge"), 5)
+
+
+@pytest.mark.parametrize("clock", ["-2h", "+2h"])
+async def test_a_call_or_a_setpoint_that_the_relay_holds_never_runs_after_its_deadline(
+    simulated_mesh: SimulatedMesh, clock: str
+) -> None:
+    centre = simulated_mesh
+    edge = await edge_of(centre, 'serves = ["press/control/>"]')
+    await centre.apply('[roles.remote]\ncalls = ["press/control/>@*"]\n[nodes]\nremote = ["office"]')
+    press = await edge.start("press")
+    office = await centre.start("office")
+    ran: list[int] = []
+
+    @press.serve(STOP)
+    async def stop(number: int) -> str:
+        ran.append(number)
+        return "stopped"
+
+    press.graph.observe(SPEED.request, lambda event: ran.append(event.value))
+    press.share(SPEED.request)
+    for machine in ("broker", "hub", "link-1", "press"):
+        edge.set_clock(machine, clock)
+    await centre.advance(40)
+
+    async def ask(number: int, timeout_s: float) -> list[object]:
+        call = office.call(STOP.at_site("edge"), number, timeout=timeout_s)
+        request = office.request(SPEED.request.at_site("edge"), number + 1, timeout=timeout_s)
+        return list(await asyncio.gather(call, request, return_exceptions=True))
+
+    answer, written = await ask(10, 10)
+    assert (answer, getattr(written, "owner", written)) == ("stopped", "press@edge")
+    with centre.pause("relay"):
+        late = await ask(20, 2)
+        await centre.advance(1)
+    assert [type(error) for error in late] == [TransportTimeout] * 2
+    await centre.advance(10)
+    with centre.delay("relay", 1):
+        assert (await ask(30, 20))[0] == "stopped"
+    assert sorted(ran) == [10, 11, 30, 31]
+
+
+async def test_a_lazy_payload_crosses_only_when_it_is_opened_and_the_rules_allow_it(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    centre = simulated_mesh
+    edge = await edge_of(centre)
+    press = await edge.start("press")
+    office = await centre.start("office")
+    picture = centre.random.randbytes(200_000)
+    path = edge.folder("press") / "picture"
+    path.write_bytes(picture)
+    events: list[Event[bytes]] = []
+    office.graph.observe(PICTURES.at_site("edge"), events.append)
+    office.read(PICTURES.at_site("edge"))
+    press.share(PICTURES)
+    press.graph.payloads.publish_file(PICTURES, path)
+    await centre.until(lambda: events)
+    assert (await centre.command("link show edge --json")).json["received_bytes"] < 20_000
+    with pytest.raises(GrantDenied, match="`payloads`"):
+        await office.graph.payloads.aopen(events[0])
+    await edge.apply(
+        f'[links.{centre.name}]\nsends = ["{PICTURES.address}"]\npayloads = ["{PICTURES.address}"]'
+    )
+    await centre.advance(5)
+    assert (await office.graph.payloads.aopen(events[0])).value == picture
+
+
+async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_producer(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    """The end holds one event back, and stores it later: the same as one that the former producer signs afterwards."""
+    centre = simulated_mesh
+    edge = await edge_of(centre)
+    press = await edge.start("press")
+    office = await centre.start("office")
+    events: list[Event[int]] = []
+    office.graph.observe(STROKES.at_site("edge"), events.append)
+    office.read(STROKES.at_site("edge"))
+    with centre.cut("relay"):
+        await press.publish(STROKES, 1, until="durable")
+        await centre.advance(5)
+        await edge.stop("press")
+        await edge.command("node retire press")
+        await centre.advance(60)
+    await centre.until(lambda: events, 120)
+    await centre.advance(60)
+    assert "revoke" in (await centre.command("audit log --node hub")).out
+
+    with open_journal(LinkFolder(edge.folder("link-1"), centre.name).journal) as journal:
+        parcel = journal.parcel(journal.outgoing[STROKES.address], 1)
+    link = centre.node("link-1")
+    assert link is not None
+    late = await centre.start("late")
+    seen: list[Event[int]] = []
+    late.graph.observe(STROKES.at_site("edge"), seen.append)
+    late.read(STROKES.at_site("edge"))
+    await centre.until(lambda: seen)
+    log = parts_of(link).store.routes.log
+    mirror = mirror_of(STROKES.addr, "edge")
+
+    async def store_again() -> None:
+        await log.declare(mirror, "at_least_once", Retention())
+        await log.append(mirror, wrap(1, parcel, payloads=True))
+
+    await link._reply(store_again())
+    await centre.until(
+        lambda: all(parts_of(node).records.refusals.rejected.get("revoked") for node in (office, late))
+    )
+
+
+async def test_the_spans_of_a_site_that_was_offline_arrive_later_with_their_own_times(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("OTEL_TRACES_EXPORTER", "mesh")
+    centre = simulated_mesh
+    edge = await edge_of(centre, "spans = true")
+    press = await edge.start("press")
+    office = await centre.start("office")
+    with centre.cut("relay"):
+        event = await press.publish(STROKES, 1, traceparent=f"00-{'ab' * 16}-{'cd' * 8}-01")
+        published_ns = time.time_ns()
+        await centre.advance(15)
+        await edge.stop("press")
+        await centre.advance(60)
+    await centre.advance(60)
+    await edge.stop("link-1")
+    spans = (await find_spans(office, AskTrace(event.trace.hex()))).spans
+    (span,) = (span for span in spans if span.name.startswith("publish"))
+    assert (span.service, span.route) == ("press@edge", "press/ram/strokes@edge")
+    assert abs(span.start_ns - published_ns) < 10**9

@@ -1,0 +1,246 @@
+"""Many sites at one centre, in the simulation: who is admitted, how their routes are read, and what `status` says."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import meshfold as mf
+import pytest
+from meshfold.core import Address, Event, Graph
+from meshfold.core.errors import ConfigError, GrantDenied, WiringError
+from meshfold.mesh.rules import parse_rules
+from meshfold.mesh.telemetry.metrics import render
+from meshfold.testing import CommandFailed, SimulatedMesh
+
+FUEL = mf.route("engine/fuel/used", int, keep="30d")
+TOTALS = mf.route("office/fuel/total", int, keep="30d")
+LIMIT = mf.route("office/north/limit", float, contract="latest")
+
+
+async def fleet(
+    centre: SimulatedMesh, *names: str, routes: tuple[str, ...] = (), options: str = ""
+) -> list[SimulatedMesh]:
+    edges = [await centre.add_site(name) for name in names]
+    await centre.link(*edges, routes=routes, back=["engine/>"], options=options)
+    return edges
+
+
+def handled(node: mf.Node, r: mf.Route[Any]) -> list[Event[Any]]:
+    events: list[Event[Any]] = []
+
+    @node.on(r)
+    def note(event: Event[Any]) -> None:
+        events.append(event)
+
+    return events
+
+
+async def states(mesh: SimulatedMesh) -> dict[str, str]:
+    links = (await mesh.command("link ls --json")).json["links"]
+    return {row["summary"]["site"]: row["summary"]["state"] for row in links}
+
+
+def test_a_route_of_another_site_has_an_address_of_its_own() -> None:
+    assert Address.parse("engine/fuel/used@oslo") == FUEL.at_site("oslo").addr
+    assert (
+        FUEL.at_site("*").of("oslo") == FUEL.at_site("oslo") == mf.route("engine/fuel/used", int, site="oslo")
+    )
+    raw = mf.route("engine/fuel/used", int, layer="raw")
+    assert raw.at_site("oslo") != FUEL.at_site("oslo")
+    assert [r.at_site("oslo").addr.home_tag for r in (FUEL, raw)] == [FUEL.tag, raw.tag]
+    for name in ("", "Oslo", "a.b", "x" * 33):
+        with pytest.raises(WiringError, match="name of a site"):
+            FUEL.at_site(name)
+    graph = Graph()
+    of_all: list[Event[int]] = []
+    of_owners: list[Event[int]] = []
+    graph.observe(FUEL.at_site("*"), of_all.append)
+    graph.observe(mf.route("{owner}/fuel/used", int), of_owners.append)
+    graph.publish(FUEL.at_site("oslo"), 1, key="aft")
+    graph.publish(FUEL, 2)
+    assert [(event.site, event.key) for event in of_all + of_owners] == [
+        ("oslo", "oslo/aft"),
+        (None, "engine"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "complaint"),
+    [
+        ('send = ["a/>"]', "did you mean sends"),
+        ('sends = ["a/b"]', "is not a route"),
+        ('sites = ["Oslo"]', "a site's name"),
+        ('relay = "nats://user:secret@host"', "URL of a relay"),
+        ('budget = "2GB"', "not a budget"),
+        ('interval = "1ms"', "at least"),
+        ('keep_bytes = "1kB"', "at least 1MiB"),
+        ('origins = { oslo = "abc" }', "not a fingerprint"),
+        ("blind = true\nspans = true", "blind link"),
+    ],
+)
+def test_an_invalid_link_is_refused_with_its_line(line: str, complaint: str) -> None:
+    with pytest.raises(ConfigError, match=f"rules.toml:2: .*{complaint}"):
+        parse_rules(f"[links.ships]\n{line}")
+
+
+async def test_handlers_pipelines_work_history_and_commands_read_one_site_or_all(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    centre = simulated_mesh
+    edges = await fleet(centre, "north", "south")
+    await centre.apply('[roles.work]\nruns = ["totals"]\n[nodes]\nwork = ["office"]')
+    for edge, litres in zip(edges, ((1, 2), (10, 20)), strict=True):
+        engine = await edge.start("engine")
+        for value in litres:
+            await engine.publish(FUEL, value)
+    office, panel = await centre.start("office", "panel")
+    of_all = handled(panel, FUEL.at_site("*"))
+    of_north = handled(panel, FUEL.at_site("north"))
+    totals = handled(panel, TOTALS)
+    doubled: list[int] = []
+    panel.pipe(FUEL.at_site("south")).map(lambda litres: 2 * litres).observe(doubled.append)
+
+    @office.singleton("totals")
+    def add_up(graph: Graph) -> None:
+        graph.pipe(FUEL.at_site("*")).scan(lambda total, litres: total + litres, 0).into(TOTALS)
+
+    await centre.until(lambda: len(totals) == len(of_all) == 4 and len(doubled) == len(of_north) == 2)
+    assert sorted((event.site, event.value) for event in of_all) == [
+        ("north", 1),
+        ("north", 2),
+        ("south", 10),
+        ("south", 20),
+    ]
+    assert ([event.value for event in of_north], doubled) == ([1, 2], [20, 40])
+    assert {event.key: event.value for event in totals} == {"north": 3, "south": 30}
+    history = await panel.history(FUEL.at_site("*"))
+    assert sorted(event.value for event in history) == [1, 2, 10, 20] and not history.gaps
+    assert (await centre.command("route latest engine/fuel/used@south --json")).json["value"] == 20
+    cause = await office.why(of_north[0].id)
+    assert (cause.known, cause.node, cause.route) == (True, "engine@north", "engine/fuel/used@north")
+    assert not (await centre.status()).problems
+
+
+@pytest.mark.mesh(rules="")
+async def test_the_rules_say_who_reads_which_site(simulated_mesh: SimulatedMesh) -> None:
+    centre = simulated_mesh
+    await centre.apply(
+        '[roles.one]\nreads = [">@north"]\n[roles.all]\nreads = ["engine/fuel/>@*"]\n[roles.local]\nreads = [">"]\n'
+        '[nodes]\none = ["one"]\nall = ["all"]\nlocal = ["local"]'
+    )
+    one, of_all, local = await centre.start("one", "all", "local")
+    (north,) = await fleet(centre, "north")
+    await (await north.start("engine")).publish(FUEL, 1)
+    got = [handled(one, FUEL.at_site("north")), handled(of_all, FUEL.at_site("*"))]
+    await centre.until(lambda: all(got))
+    for node, site, line in (
+        (one, "*", r"used@\*"),
+        (one, "south", "used@south"),
+        (local, "north", "used@north"),
+    ):
+        with pytest.raises(GrantDenied, match=f'reads = ."engine/fuel/{line}'):
+            node.read(FUEL.at_site(site))
+
+
+async def test_each_site_gets_its_own_setpoint_also_after_key_rotations(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    centre = simulated_mesh
+    north, south = await fleet(centre, "north", "south", routes=("office/{site}/>",))
+    office = await centre.start("office")
+    await office.publish(LIMIT, 180.0, until="replicated")
+    await centre.advance(2)
+    await north.command("key rotate '>'")
+    await centre.advance(10)
+    limits = handled(await north.start("press"), LIMIT.at_site(centre.name))
+    await centre.until(lambda: limits)
+    await office.publish(LIMIT, 190.0)
+    await centre.until(lambda: [event.value for event in limits] == [180.0, 190.0])
+    assert not (await south.command(f"link show {centre.name} --json")).json["routes"]
+
+
+async def test_a_token_admits_so_many_sites_with_fitting_names_until_they_are_removed(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    centre = simulated_mesh
+    (north,) = await fleet(centre, "north")
+    south = await centre.add_site("south")
+    await south.apply(f'[links.{centre.name}]\nsends = ["engine/>"]')
+    await south.start("link-1")
+    used = centre.root_key.with_name("north.token")
+
+    async def is_refused(site: SimulatedMesh, token: Path, name: str, why: str) -> None:
+        await site.command(f"link join --token-file {token} --as {name}")
+        for _ in range(40):
+            await centre.advance(3)
+            if why in (await site.command("link ls")).out:
+                return
+        pytest.fail(f"{site.name} was not told: {why}")
+
+    with pytest.raises(CommandFailed, match="this mesh made the token"):
+        await centre.command(f"link join --token-file {used}")
+    (tmp_path / "cut").write_text(used.read_text()[:-9])
+    with pytest.raises(CommandFailed, match="not the token"):
+        await south.command(f"link join --token-file {tmp_path / 'cut'}")
+    await is_refused(south, used, "south", "used up")
+    await is_refused(south, used, "north", "another site has the name")
+    await centre.command(f"link invite north --uses 5 --out {tmp_path / 'many'}")
+    await is_refused(south, tmp_path / "many", "south", "has no site south")
+    await centre.command("link rm north --yes")
+    await is_refused(south, tmp_path / "many", "north", "was removed")
+    await centre.command("link withdraw north")
+    await centre.command(f"link invite north --out {tmp_path / 'new'}")
+    await is_refused(south, tmp_path / "many", "north", "has ended")
+    assert await states(centre) == {}
+
+    await north.stop("link-1")
+    await south.command(f"link join --token-file {tmp_path / 'new'} --as north")
+    events = handled(await centre.start("office"), FUEL.at_site("north"))
+    await (await south.start("engine")).publish(FUEL, 7)
+    await centre.until(lambda: events)
+
+
+async def test_a_standby_takes_over_and_status_says_when_no_link_works(simulated_mesh: SimulatedMesh) -> None:
+    centre = simulated_mesh
+    (north,) = await fleet(centre, "north", options='may_be_away = "1m"')
+    standby = await centre.start("link-2")
+    engine = await north.start("engine")
+    events = handled(await centre.start("office"), FUEL.at_site("*"))
+    await engine.publish(FUEL, 1, until="replicated")
+    centre.kill("link-1")
+    await engine.publish(FUEL, 2)
+    await centre.until(lambda: len(events) == 2, 120)
+    assert [event.value for event in events] == [1, 2]
+    assert (
+        'meshfold_link_state{node="link-2",site="north",state="current"} 1.0'
+        in render([await standby.report()]).decode()
+    )
+    await centre.start("link-1")
+
+    await north.stop("link-1")
+    await centre.advance(50)
+    assert not (await centre.status()).problems
+    assert f"no node runs the links to {centre.name}" in str((await north.status()).problems)
+    await centre.advance(60)
+    assert "the link to north has heard nothing" in str((await centre.status()).problems)
+
+
+@pytest.mark.slow
+async def test_a_site_at_its_quota_is_told_and_holds_up_nobody_else(simulated_mesh: SimulatedMesh) -> None:
+    centre = simulated_mesh
+    pictures = mf.route("engine/camera/picture", bytes, keep="30d")
+    north, south = await fleet(centre, "north", "south", options='store = "1MB"')
+    engine = await north.start("engine")
+    for _ in range(3):
+        await engine.publish(pictures, centre.random.randbytes(400_000))
+    await (await south.start("engine")).publish(pictures, b"small")
+    events = handled(await centre.start("office"), pictures.at_site("*"))
+    await centre.until(lambda: len(events) == 3)
+    await centre.advance(5)
+    assert await states(centre) == {"north": "blocked", "south": "current"}
+    assert "the store is full for @north" in str((await north.status()).problems)
+    await centre.apply(
+        '[links.north]\nsites = ["north", "south"]\nrelay = "nats://relay:4222"\nstore = "2MB"'
+    )
+    await centre.until(lambda: len(events) == 4)
