@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import Event, Route, Schema, WriteBinding, count, route
-from meshfold.core.errors import Rejected, WiringError
+from meshfold.core.errors import Rejected, StoreUnavailable, WiringError
 from meshfold.mesh import LocalMesh, Node
 from meshfold.mesh.connecting.recent_ids import RecentIds
 from meshfold.mesh.connecting.side_routes import quality_route, refused_route
+from meshfold.mesh.store.local_store import LocalStore
 from meshfold.mesh.telemetry.metrics import render
 from waiting import until
 
@@ -120,9 +121,6 @@ async def test_position_ids_and_windows_continue_after_a_restart(mesh: LocalMesh
 async def test_nothing_is_acknowledged_while_the_disk_fails(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from meshfold.core.errors import StoreUnavailable
-    from meshfold.mesh.store.local_store import LocalStore
-
     def fail(*_: object) -> None:
         raise StoreUnavailable("the disk is full", path="durable.db", because="full")
 
@@ -190,6 +188,20 @@ async def test_silence_outages_and_restarts_show_as_bad_quality(mesh: LocalMesh)
         "OSError: the password REDACTED is wrong",
         "the source did not run",
     ]
+
+
+async def test_a_device_that_connects_and_never_answers_is_a_problem_all_the_time(mesh: LocalMesh) -> None:
+    class Mute(Log):
+        async def read(self) -> Readings:
+            async with asyncio.timeout(5):
+                return await super().read()
+
+    async with mesh.node("hub"), mesh.node("gateway") as node:
+        run = node.source("press", Mute(replays=False), into=NUMBERS)
+        await until(lambda: run.counters["failures"])
+        while run.counters["failures"] < 3:
+            assert "the source press has failed" in await problems(node)
+            await asyncio.sleep(POLL_S)
 
 
 async def test_a_setpoint_without_an_answer_ends_the_connection_and_those_behind_it_are_refused(

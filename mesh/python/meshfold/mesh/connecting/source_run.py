@@ -25,8 +25,10 @@ __all__ = ("SourceRun",)
 
 #: After a read of so many readings the next one follows at once, because the source has a backlog.
 BACKLOG_READINGS: Final = 500
-#: Seconds between two looks at silent tags, and after which a connection without readings counts as working.
+#: Seconds between two looks at silent tags.
 LOOK_S: Final = 1.0
+#: Seconds after which the connection to a device counts as working, although it has given nothing. Its first poll may still fail.
+QUIET_S: Final = 30.0
 #: Tags that a problem names.
 NAMED_MAX: Final = 3
 
@@ -118,9 +120,11 @@ class SourceRun(ConnectorRun):
 
     async def _watch(self) -> None:
         silent_s = self._options.silent_s
+        works_s = self._loop.time() + (0.0 if self._source.replays else QUIET_S)
         while True:
             await asyncio.sleep(min(LOOK_S, silent_s or LOOK_S))
-            self._scope.clear("connection")
+            if self._loop.time() > works_s:
+                self._scope.clear("connection")
             if silent_s is not None and self._listens:
                 reason = f"it has been silent for {silent_s:g} s"
                 silent = self._store.qualities.lose_silent(
