@@ -63,7 +63,7 @@ test-deploy: bootstrap
 PEERS ?= $(CURDIR)/target/peers
 test-connectors: bootstrap
 	tools/install_peers.sh $(PEERS)
-	CI=true PATH="$$PATH:$(PEERS)" NODE_PATH=$(PEERS)/node_modules MESHFOLD_TEST_KAFKA=$(PEERS)/kafka $(PYTEST) connectors/tests $(ARGS)
+	CI=true PATH="$$PATH:$(PEERS)" NODE_PATH=$(PEERS)/node_modules MESHFOLD_TEST_KAFKA=$(PEERS)/kafka $(PYTEST) connectors/tests ops/tests/cli/test_gateway_commands.py $(ARGS)
 
 test-library: bootstrap
 	tools/bootstrap.sh library

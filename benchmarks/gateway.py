@@ -57,7 +57,11 @@ async def _script(broker_port: int, database_url: str) -> None:
     loop = asyncio.get_running_loop()
     messages: asyncio.Queue[paho.MQTTMessage] = asyncio.Queue()
     client = paho.Client(CallbackAPIVersion.VERSION2, "script", protocol=paho.MQTTv5, manual_ack=True)
-    client.on_message = lambda _, __, message: loop.call_soon_threadsafe(messages.put_nowait, message)
+
+    def on_message(_: object, data: object, message: paho.MQTTMessage) -> None:
+        loop.call_soon_threadsafe(messages.put_nowait, message)
+
+    client.on_message = on_message
     client.connect("127.0.0.1", broker_port)
     client.subscribe("line-7/+/weight", 1)
     client.loop_start()

@@ -183,6 +183,7 @@ async def test_commits_rebalances_deleted_messages_and_a_login(
     async with opened(source):
         readings = await source.read()
         assert "2 messages of partition 0 of numbers were deleted" in readings.missing
+    login["password"] = "wrong"
     with pytest.raises(ConnectionError, match="uthentication"):
-        async with opened(KafkaSource(url, topics=["numbers"], **login | {"password": "wrong"})):
+        async with opened(KafkaSource(url, topics=["numbers"], **login)):
             pass

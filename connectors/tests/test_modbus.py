@@ -131,6 +131,7 @@ async def test_rtu_on_a_serial_line() -> None:
             os.close(descriptor)
 
 
+@pytest.mark.peers
 async def test_tls_through_a_proxy_that_wants_a_certificate(peer: Press, certificates: Certificates) -> None:
     """libmodbus has no TLS. Modbus over TLS has the same frames as over TCP."""
 

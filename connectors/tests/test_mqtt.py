@@ -159,7 +159,7 @@ async def test_a_lost_session_and_a_full_queue_of_the_broker_are_gaps(broker: Mo
 async def test_tls_with_a_client_certificate_and_a_password(
     broker: Mosquitto, certificates: Certificates
 ) -> None:
-    create = [program("mosquitto_passwd"), "-c", "-b", broker.folder / "users", "gateway", "sesame"]
+    create = [program("mosquitto_passwd"), "-c", "-b", str(broker.folder / "users"), "gateway", "sesame"]
     await asyncio.to_thread(subprocess.run, create, check=True)
     server = certificates.server
     files = (f"cafile {server.ca}", f"certfile {server.cert}", f"keyfile {server.key}")

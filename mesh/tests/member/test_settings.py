@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.config import configured_login, json_schema, load_settings, nats_context
+from meshfold.mesh.member.config.settings import load_allow_settings
 
 
 @pytest.fixture(autouse=True)
@@ -79,7 +80,7 @@ def test_a_file_without_an_end_is_refused_and_not_read_to_it() -> None:
     [
         ("MESHFOLD_NAEM", "did you mean MESHFOLD_NAME?"),
         ("MESHFOLD_STATEDIR", "did you mean MESHFOLD_STATE_DIR?"),
-        ("MESHFOLD_X", "known: MESHFOLD_APP, "),
+        ("MESHFOLD_X", "known: MESHFOLD_ALLOW_CONNECT, "),
     ],
 )
 def test_an_unknown_variable_is_an_error_that_suggests_the_nearest(name: str, fix: str) -> None:
@@ -151,3 +152,15 @@ def test_a_context_of_the_nats_command_gives_url_and_login(tmp_path: Path) -> No
     for name in ("../plant", "nothing", ""):
         with pytest.raises(ConfigError):
             nats_context(name, load_settings(environ={}), environ)
+
+
+def test_what_files_may_use_adds_up_from_the_file_the_variables_and_the_options(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "meshfold.toml").write_text('[allow]\nconnect = ["a:1"]\nsecrets = ["keys", "$TOKEN"]\n')
+    monkeypatch.setenv("MESHFOLD_ALLOW_CONNECT", "b:2,c:3")
+    allowed = load_allow_settings(tmp_path / "meshfold.toml", {"connect": ["d:4"], "secrets": None})
+    assert (allowed.connect, allowed.secrets) == (
+        ["a:1", "b:2", "c:3", "d:4"],
+        [f"{tmp_path}/keys", "$TOKEN"],
+    )

@@ -36,7 +36,7 @@ def test_check_lists_what_the_new_gateway_needs_and_its_unit_may_write_that(tmp_
     assert f'ReadWritePaths="/var/lib/line" "-{tmp_path}/line/pages"\n' in unit.text
 
 
-@pytest.mark.slow
+@pytest.mark.peers
 async def test_the_new_gateway_shows_the_means_of_the_demonstration_device(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
