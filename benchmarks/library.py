@@ -1,7 +1,7 @@
 """What a template of the standard library adds to the call that it wraps: `python -m benchmarks.library [NAME...] [--json]`.
 
-It needs the packages of `make test-library`. Figures are processor time of the process, the least of several rounds that take turns.
-The cost of a template is that of publishing to it, less that of publishing the same values to nobody.
+It needs the packages of `make test-library`. Figures are processor time of the process, the medians of rounds that take turns.
+A template adds the difference between publishing to it, and publishing to nobody and then making the call. Both read the same frames.
 """
 
 from __future__ import annotations
@@ -9,10 +9,12 @@ from __future__ import annotations
 import argparse
 import io
 import json
+import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import cv2
@@ -135,6 +137,7 @@ def _vision_cases() -> Iterator[Case]:
         frames = route("bench", "camera", "frames", schema=Image)
         graph.publish(frames, Image(pixels))
         frame: Any = graph.latest(frames)
+    pixels = frame.value.pixels
     for name, (parameters, call) in calls.items():
         yield Case(f"vision.{name}", parameters, "1080p", lambda n: frame.value, call)
     jpeg = encode()
@@ -205,25 +208,29 @@ def measure(case: Case) -> dict[str, Any]:
         entry = net.route(f"it.{case.port}")
         nobody = route("bench", "nobody", "values", schema=entry.schema)
 
-        def publish(to: Any, values: Sequence[Any]) -> None:
+        def through(values: Sequence[Any]) -> None:
             for value in values:
-                graph.publish(to, value)
+                graph.publish(entry, value)
             net.drain()
 
-        def call() -> None:
-            for _ in range(count):
+        def beside(values: Sequence[Any]) -> None:
+            for value in values:
+                graph.publish(nobody, value)
+                case.call()
+            net.drain()
+
+        def alone(values: Sequence[Any]) -> None:
+            for _ in values:
                 case.call()
 
-        rounds: list[tuple[float, float, float]] = []
+        rounds: list[list[float]] = []
         for number in range(ROUNDS):
             values = [case.value(number * count + n) for n in range(count)]
-            through = _cost_us(lambda values=values: publish(entry, values), count)  # type: ignore[misc] # it binds the list
-            alone = _cost_us(lambda values=values: publish(nobody, values), count)  # type: ignore[misc] # the same
-            rounds.append((through, alone, _cost_us(call, count)))
+            rounds.append([_cost_us(partial(way, values), count) for way in (through, beside, alone)])
         if failures := [event.error for event in net.events(0) if event.kind == "failed"]:
             raise RuntimeError(f"{case.name}: {failures[0]}")
-    through, alone, direct = map(min, zip(*rounds, strict=True))
-    added = through - alone - direct
+    added = statistics.median(costs[0] - costs[1] for costs in rounds)
+    direct = statistics.median(costs[2] for costs in rounds)
     return {
         "template": case.name,
         "input": case.about,

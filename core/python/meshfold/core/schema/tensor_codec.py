@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import operator
 import struct
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_type_hints
@@ -33,6 +34,7 @@ _DTYPES: Final = (
     *("bool", "int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64"),
     *("float16", "float32", "float64", "complex64", "complex128"),
 )
+_BYTE: Final = numpy.dtype("uint8")
 _LENGTH: Final = struct.Struct("<I")
 _ALIGNMENT: Final = 16
 #: From this size, numbers begin at a multiple of `_HEADER_ROOM`.
@@ -106,6 +108,9 @@ class TensorCodec:
         self._is_bare = _BARE in tensors
         self._is_typed = isinstance(fields, type)
         self._names: tuple[str, ...] = fields.__struct_fields__ if self._is_typed else ()
+        self._all_names = (*self._names, *self.tensors)
+        # With one more name, the result is a tuple even for a single field.
+        self._read_all = operator.attrgetter(*self._all_names, "__class__")
         self._header: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(
             tuple[_Shapes, fields if self._is_typed else dict[str, Any]]  # type: ignore[misc] # made at run time
         )
@@ -152,15 +157,21 @@ class TensorCodec:
         elif self.declared is None:
             fields = dict(value)
         elif isinstance(value, self.declared):
-            fields = {name: getattr(value, name) for name in (*self._names, *self.tensors)}
+            fields = dict(zip(self._all_names, self._read_all(value), strict=False))
         else:
             raise TypeError(f"expected {self.name}, got {type(value).__name__}")
-        arrays = [_checked(fields.pop(rule[0]), *rule) for rule in self._rules]
-        header = _ENCODER.encode(([array.shape for array in arrays], fields))
+        arrays: list[Any] = []
+        shapes: list[Any] = []
+        size = 0
+        for rule in self._rules:
+            array = _checked(fields.pop(rule[0]), *rule)
+            arrays.append(array)
+            shapes.append(array.shape)
+            size += array.nbytes
+        header = _ENCODER.encode((shapes, fields))
         if self._names:
             # This refuses what a reader could not decode.
             header = _ENCODER.encode(self._header.decode(header))
-        size = sum([array.nbytes for array in arrays])
         if len(header) > HEADER_BYTES_MAX or size + len(header) + _HEADER_ROOM * 2 > VALUE_BYTES_MAX:
             raise ValueError(f"{size} bytes of numbers and {len(header)} of other fields are too many")
         header = _LENGTH.pack(len(header)) + header
@@ -172,7 +183,7 @@ class TensorCodec:
         for array in arrays:
             if padding:
                 parts.append(bytes(padding))
-            parts.append(array.reshape(-1).view(numpy.uint8))
+            parts.append(array.ravel().view(_BYTE))
             padding = -array.nbytes % _ALIGNMENT
         return parts
 

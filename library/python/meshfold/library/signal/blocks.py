@@ -12,7 +12,6 @@ from meshfold.core.actors import In, Tick
 from meshfold.library.parameters import check_size
 from meshfold.library.records import Array, Signal
 from meshfold.library.stateful import Past, Stateful
-from numpy.lib.stride_tricks import as_strided
 
 __all__ = ("OnSignal", "channel_of", "dsp", "require_finite", "windows_of")
 
@@ -62,13 +61,18 @@ def channel_of(signal: Signal, channel: int) -> Array:
 def windows_of(samples: Array, rest: Array | None, size: int, hop: int) -> tuple[Array, Array, int]:
     """Return the complete windows as (windows, channels, size), the samples to keep, and how many the old `rest` had."""
     before = 0 if rest is None else len(rest)
-    joined = numpy.concatenate((rest, samples)) if rest is not None and before else samples
+    joined = (
+        numpy.concatenate((rest, samples))
+        if rest is not None and before
+        else numpy.ascontiguousarray(samples)
+    )
     count = max((len(joined) - size) // hop + 1, 0)
     channels = joined.shape[1]
     check_size(count * size * channels * joined.itemsize)
-    if hop == size:
-        windows = joined[: count * size].reshape(count, size, channels).swapaxes(1, 2)
-    else:
-        step, across = joined.strides
-        windows = as_strided(joined, (count, channels, size), (step * hop, across, step), writeable=False)
+    if not count:
+        return numpy.empty((0, channels, size)), joined.copy(), before
+    step = channels * joined.itemsize
+    windows = numpy.ndarray(
+        (count, channels, size), joined.dtype, joined, 0, (step * hop, joined.itemsize, step)
+    )
     return windows, joined[count * hop :].copy(), before

@@ -95,14 +95,17 @@ class Peaks(OnSignal):
         samples = channel_of(signal, self.config.channel)[:, 0]
         joined = samples if past.memory is None else numpy.concatenate((past.memory, samples))
         past.memory = joined[-2 * distance :].copy()
-        count = len(joined) - 2 * distance
-        if count <= 0:
+        first = signal.index + len(samples) - len(joined) + distance
+        high = numpy.flatnonzero(joined[distance:-distance] >= self.config.height)
+        if not len(high):
             return
+        joined = joined[high[0] : high[-1] + 2 * distance + 1]
+        first += int(high[0])
+        count = len(joined) - 2 * distance
         # The highest of the `distance` samples from each position.
         highest = ndimage.maximum_filter1d(joined, distance, origin=-(distance // 2))
         middle = joined[distance : distance + count]
         stands_out = (middle > highest[:count]) & (middle >= highest[distance + 1 : distance + 1 + count])
-        first = signal.index + len(samples) - len(joined) + distance
         for at in numpy.flatnonzero(stands_out & (middle >= self.config.height)).tolist():
             past.emit(tick, self.out, Peak(signal.time_of(first + at), first + at, float(middle[at])))
 

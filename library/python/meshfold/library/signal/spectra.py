@@ -6,6 +6,7 @@ import functools
 from typing import Any, ClassVar, Literal
 
 import numpy
+from meshfold.core import Schema
 from meshfold.core.actors import Actor, In, Out, Tick
 from meshfold.library.parameters import Channel, Finite, Samples, Settings
 from meshfold.library.records import Array, Signal, Spectrum
@@ -55,7 +56,8 @@ class ToSpectrum(OnSignal):
         hop = self.config.hop or size // 2
         windows, past.memory, before = windows_of(signal.samples, past.memory, size, hop)
         if len(windows):
-            bins = numpy.fft.rfft(windows * _taper(self.config.window, size))
+            bins = Schema.empty_tensor((*windows.shape[:2], size // 2 + 1), "complex128")
+            numpy.fft.rfft(windows * _taper(self.config.window, size), out=bins)
             index = signal.index - before
             spectrum = Spectrum(
                 bins, signal.rate, size, hop, self.config.window, index, signal.time_of(index)
