@@ -6,13 +6,12 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from meshfold.core import Graph, Schema, route
+from meshfold.core import Graph
 from meshfold.core.actors import Actor, In, Network, Out, Tick, template
 from meshfold.core.errors import WiringError
 from meshfold.mesh.work.operators_task import OperatorWiring
-
-COUNTS = route("hub", "line", "counts", schema=Schema.int())
-TOTALS = route("office", "line", "totals", schema=Schema.int())
+from meshfold.testing import SimulatedMesh
+from simulated_work import NUMBERS, RESULTS, Plant, singleton
 
 
 class Total(Actor):
@@ -34,15 +33,26 @@ def build(graph: Graph, run: Any = "inline") -> None:
     net.add("total", Total, run=run)
     net.connect("double.out", "total.in")
     net.start()
-    graph.connect(COUNTS, net.route("double.a"))
-    graph.connect(net.route("total.out"), TOTALS)
+    graph.connect(NUMBERS, net.route("double.a"))
+    graph.connect(net.route("total.out"), RESULTS)
 
 
 def test_the_ports_are_neither_inputs_nor_outputs_of_the_work() -> None:
     wiring = OperatorWiring.of("totals", build, None)
-    assert (wiring.inputs, wiring.outputs) == ((COUNTS,), (TOTALS,))
+    assert (wiring.inputs, wiring.outputs) == ((NUMBERS,), (RESULTS,))
 
 
 def test_an_actor_in_a_thread_is_refused() -> None:
     with pytest.raises(WiringError, match="total runs in a thread"):
         OperatorWiring.of("totals", lambda graph: build(graph, "thread"), None)
+
+
+async def test_the_state_of_an_actor_fails_over(simulated_mesh: SimulatedMesh) -> None:
+    plant = await Plant.start(simulated_mesh)
+    await plant.source.share(NUMBERS, contract="at_least_once").ready()
+    await plant.workers(singleton(build), singleton(build))
+    plant.source.graph.publish_many(NUMBERS, [1, 2])
+    await plant.has([2, 6])
+    simulated_mesh.kill("w1")
+    plant.source.graph.publish_many(NUMBERS, [3, 4])
+    await plant.has([2, 6, 12, 20])
