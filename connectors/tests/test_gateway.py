@@ -117,6 +117,8 @@ class Memory:
     lists: ClassVar[dict[str, dict[str, Any]]] = {}
 
     def __init__(self, name: str) -> None:
+        if not name:
+            raise ValueError("it needs a name")
         self._values = self.lists.setdefault(name, {})
 
     async def open(self, setup: Setup) -> None:
@@ -209,6 +211,7 @@ async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_no
         change('sink = "five.in" }', 'sink = "once.in" }, { source = "once.out", sink = "five.in" }')
         change("actors.five", 'actors.once = { use = "deadband", config.by = 0.5 }\nactors.five')
         await until(lambda: "once" in gateway.plan.network.actors)
+        await refuse('"second"', '""', "Memory cannot be made")
         await refuse("width", "with", "did you mean")
         await refuse('"5s"', '"7s"', 'the saved state of the operator "line/five" is that of other stages')
         assert (len(nodes), Counter.opened) == (1, [0])

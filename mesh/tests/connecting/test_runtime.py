@@ -16,12 +16,11 @@ from meshfold.mesh.connecting.recent_ids import RecentIds
 from meshfold.mesh.connecting.side_routes import quality_route, refused_route
 from meshfold.mesh.store.local_store import LocalStore
 from meshfold.mesh.telemetry.metrics import render
+from meshfold.testing import SimulatedMesh
 from waiting import until
 
 pytestmark = pytest.mark.simulated
 
-#: Simulated seconds between two looks of a peer.
-POLL_S = 0.05
 NUMBERS = route("gateway/line/numbers", float, keep="1d")
 COUNTS = route("gateway/line/counts", int, keep="1d")
 
@@ -45,7 +44,7 @@ class Log:
 
     async def read(self) -> Readings:
         while len(self.readings) == self._next and self.error is None:  # noqa: ASYNC110 - simulated time
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(0.05)
         if self.error is not None:
             raise self.error
         items = self.readings[self._next :]
@@ -66,13 +65,14 @@ class Table:
         self.rows: list[float] = []
         self.position = b""
         self.loses_answer = False
+        self.lowest = 0.0
 
     async def open(self, setup: Setup) -> bytes:
         self._secret = setup.reveal("sesame")
         return self.position
 
     async def write(self, events: Sequence[Event[float]], position: bytes) -> None:
-        if any(event.value < 0 for event in events):
+        if any(event.value < self.lowest for event in events):
             raise Rejected(f"negative, says {self._secret}")
         self.rows += [event.value for event in events]
         self.position = position
@@ -201,7 +201,7 @@ async def test_a_device_that_connects_and_never_answers_is_a_problem_all_the_tim
         await until(lambda: run.counters["failures"])
         while run.counters["failures"] < 3:
             assert "the source press has failed" in await problems(node)
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(0.05)
 
 
 async def test_a_setpoint_without_an_answer_ends_the_connection_and_those_behind_it_are_refused(
@@ -251,6 +251,25 @@ async def test_the_position_of_the_peer_makes_a_sink_exactly_once(mesh: LocalMes
         assert await problems(node) == (
             "gateway: the reader table of hub/line/results has dead letters (1): see `meshfold reader show gateway table`"
         )
+
+
+async def test_a_dead_letter_of_a_sink_has_no_secret_and_can_be_redriven(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    results = route("gateway/line/results", float, keep="1d")
+    table = Table()
+    node = await simulated_mesh.start("gateway")
+    node.sink("table", table, of=results)
+    for value in (-1.0, 1.0):
+        await node.publish(results, value)
+    await until(lambda: table.rows)
+    assert (
+        "negative, says REDACTED"
+        in (await simulated_mesh.command("reader show gateway table", check=False)).out
+    )
+    table.lowest = -5.0
+    await simulated_mesh.command("reader redrive gateway table")
+    await until(lambda: table.rows == [1, -1])
 
 
 async def test_with_failover_one_node_runs_and_the_other_continues(mesh: LocalMesh) -> None:

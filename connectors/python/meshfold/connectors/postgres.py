@@ -179,7 +179,7 @@ class Postgres:
             raise
         if not is_written:
             raise ConnectionResetError(
-                f"{self._table} has lost the row that was written last, and is filled again"
+                f"{self._table} has lost the row that was written last, and is filled again; if rows are removed on purpose, turn refill off"
             )
         self._last_row = last_row
 

@@ -21,7 +21,7 @@ from meshfold.connectors.tls import Tls
 from meshfold.core.actors import Effects
 from meshfold.core.actors.files.syntax import convert
 from meshfold.core.actors.names import unknown
-from meshfold.core.errors import EffectDenied, WiringError
+from meshfold.core.errors import EffectDenied, MeshfoldError, WiringError
 
 __all__ = ("Arguments",)
 
@@ -55,9 +55,14 @@ class Arguments:
         for name, parameter in parameters.items():
             if parameter.default is parameter.empty and name not in config:
                 raise WiringError(f"config.{name} is missing", item=name)
-        connector = kind(
-            **{name: self._value(name, hints.get(name, Any), given) for name, given in config.items()}
-        )
+        arguments = {name: self._value(name, hints.get(name, Any), given) for name, given in config.items()}
+        try:
+            connector = kind(**arguments)
+        except MeshfoldError:
+            raise
+        except Exception as error:
+            # A changed file must not end the gateway that runs the version before it.
+            raise WiringError(f"{kind.__name__} cannot be made: {error!r:.300}", item="config") from error
         if not hasattr(connector, "reaches"):
             raise WiringError(
                 f"{kind.__name__} has no attribute `reaches`, so a file cannot use it", item="use"
