@@ -170,7 +170,11 @@ impl<'a> Scan<'a> {
                     from = self.at;
                 }
                 Some(0..=0x1f) => return Err(self.fault("a control character in a string")),
-                Some(_) => self.at += 1,
+                Some(_) => {
+                    let rest = &self.text.as_bytes()[self.at..];
+                    let is_special = |byte: &u8| matches!(byte, b'"' | b'\\' | 0..=0x1f);
+                    self.at += rest.iter().position(is_special).unwrap_or(rest.len());
+                }
             }
         }
     }
@@ -285,6 +289,7 @@ impl<'a> Keys<'a> {
                 return false;
             }
             if self.few.len() < FEW_KEYS {
+                self.few.reserve_exact(FEW_KEYS - self.few.len());
                 self.few.push(key);
                 return true;
             }

@@ -18,6 +18,7 @@ use meshfold_core::operator::{Item, partition_of};
 use meshfold_core::value::{Codec, Value};
 use meshfold_stores::record;
 use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedBytes;
 
 use crate::convert::taint_bits;
 use crate::errors::error;
@@ -133,6 +134,36 @@ pub(crate) fn move_batch(
     };
     let events = events.map_err(|_| invalid(py))?.into_iter();
     Ok(batch::encode_meta(&events.map(moved).collect::<Vec<_>>()))
+}
+
+/// Return the two sections of one batch with the events of several, each given as (metadata, payloads, number of
+/// events). Their numbers must follow each other from `first_seq` on.
+#[pyfunction]
+#[allow(
+    clippy::needless_pass_by_value,
+    reason = "extracted from Python objects"
+)]
+pub(crate) fn join_batches(
+    py: Python<'_>,
+    batches: Vec<(PyBackedBytes, PyBackedBytes, usize)>,
+    source: (Tag, Tag, Tag),
+    first_seq: u64,
+) -> PyResult<(Vec<u8>, Vec<u8>)> {
+    let (route, producer, incarnation) = source;
+    let mut joined = Vec::with_capacity(batches.len());
+    for (meta, payload, count) in &batches {
+        let events = batch::decode(meta, Some(payload), route, producer, incarnation);
+        let events = events.map_err(|_| invalid(py))?;
+        let next_seq = first_seq + joined.len() as u64;
+        if events.len() != *count || events.first().is_none_or(|first| first.seq != next_seq) {
+            return Err(invalid(py));
+        }
+        joined.extend(events.into_iter().map(Arc::new));
+    }
+    if joined.is_empty() || joined.len() > usize::from(u16::MAX) {
+        return Err(invalid(py));
+    }
+    Ok(batch::encode(&joined))
 }
 
 /// Deliver events of other producers on their route. Return how many were refused because of their taints.

@@ -53,7 +53,9 @@ class Flags:
     ZSTD_PAYLOAD: Final = 4
     SIG: Final = 8
     LAST: Final = 16
-    ALL: Final = 31
+    #: of a stored frame; see `linked_frames.py`
+    LINKED: Final = 32
+    ALL: Final = 63
 
 
 class Header(NamedTuple):

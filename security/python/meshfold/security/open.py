@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
@@ -28,6 +28,7 @@ from meshfold.security.identity import Identity
 from meshfold.security.key_tree import unwrap
 from meshfold.security.keyring import Keyring
 from meshfold.security.keys import NodeKeys, verify, verifying_key
+from meshfold.security.linked_frames import LINK_BYTES, LinkedFrame, follow_links
 from meshfold.security.policy_keeper import PolicyKeeper
 from meshfold.security.prediction import FIXED, PREDICTED_BYTES_MAX, Prediction
 from meshfold.security.replay import ReplayGuard
@@ -238,6 +239,29 @@ class Opener(Guarded):
             *self._sections(wanted, stored_address(address), header, frame, sender, sealed, key_of),
         )
 
+    def open_linked(
+        self, address: Address, previous: bytes, frames: Sequence[bytes], sender: Identity
+    ) -> list[LinkedFrame]:
+        """Open the stored frames that continue one which `open_stored` has accepted, as far as they are linked. Raises as that."""
+        header = Header.parse(previous)
+        bound = stored_address(address)
+        meta, payload = (
+            self._section_key(key_class, bound, header, sender, self._keyring.recorded_key)[:2]
+            for key_class in "md"
+        )
+        linked = follow_links(previous, frames, meta, payload)
+        if linked:
+            self.verify_stored(address, frames[len(linked) - 1], sender, "sealed")
+        return [
+            frame._replace(
+                meta=unpack(frame.meta) if frame.flags & Flags.ZSTD_META else frame.meta,
+                payload=unpack(frame.payload) if frame.flags & Flags.ZSTD_PAYLOAD else frame.payload,
+            )
+            if frame.flags & (Flags.ZSTD_META | Flags.ZSTD_PAYLOAD)
+            else frame
+            for frame in linked
+        ]
+
     def verify_stored(
         self, address: Address, frame: bytes, sender: Identity, secrecy: str, form: Literal["d", "m"] = "d"
     ) -> tuple[Header, tuple[bytes, bytes]]:
@@ -280,6 +304,8 @@ class Opener(Guarded):
         if header.kind not in (FrameKind.EVENT, FrameKind.CHUNK):
             raise FrameRejected("kind", header.kind.name)
         self._check_flags(header, plain_ok, unsigned_ok)
+        if header.flags & Flags.LINKED:
+            raise FrameRejected("flags", "the flag LINKED on a live frame")
         if header.address_tag != address.tag:
             raise FrameRejected("route", "the frame belongs to another route")
         sender = self._sender(header)
@@ -337,6 +363,8 @@ class Opener(Guarded):
             meta = decrypt("m", meta, header.frame_ctr)
             if form == "d" and rest:
                 rest = decrypt("d", rest, header.frame_ctr + 1)
+        if header.flags & Flags.LINKED:
+            meta = meta[LINK_BYTES:]
         if header.flags & Flags.ZSTD_META:
             meta = unpack(meta)
         if form != "d":

@@ -184,6 +184,7 @@ class Sealer(Guarded):
         secrecy: Secrecy = "sealed",
         kind: FrameKind = FrameKind.EVENT,
         last: bool = False,
+        link: bytes = b"",
     ) -> EventFrame:
         """Encrypt and sign a batch. Metadata and payload are encrypted with different keys.
 
@@ -192,12 +193,16 @@ class Sealer(Guarded):
             `none` omits the encryption
         :param kind: `CHUNK` for a part of a batch that is too large for one frame (see `chunks`)
         :param last: whether a chunk is the last one of its batch
+        :param link: of a stored frame: `link_to` the one before it
         :raises KeyMissing: if this node does not have a key of the route, or after a fork; no counter has been used then
         """
         flags = _FLAGS[secrecy] | (Flags.LAST if last else 0)
         if compress:
             meta, flags = _smaller(meta, flags, Flags.ZSTD_META)
             payload, flags = _smaller(payload, flags, Flags.ZSTD_PAYLOAD)
+        if link:
+            meta = link + meta
+            flags |= Flags.LINKED
         route = self._routes.get(address.digest) or self._route(address)
         ring = self._keyring
         return route.frame(

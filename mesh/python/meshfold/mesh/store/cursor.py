@@ -175,7 +175,7 @@ class Cursor:
         if self._seeking is not None:
             return await self._seek(self._seeking)
         before = self._mark()
-        batch = await self.follower.poll()
+        batch = await self.follower.poll(join=True)
         if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
             return self._open(batch, before[0])
         if self._mark() != before:

@@ -144,12 +144,14 @@ def unpack(data: bytes) -> list[bytes]:
 
     :raises FrameRejected: with reason `short` if these are no frames
     """
-    reader = Reader(data)
     frames = list[bytes]()
-    while reader.at < len(data) or not frames:
-        frames.append(reader.take(int.from_bytes(reader.take(4))))
-        if len(frames[-1]) < HEADER_BYTES:
-            raise FrameRejected("short", "a frame without a header")
+    end = 0
+    while end < len(data) or not frames:
+        start = end + 4
+        end = start + int.from_bytes(data[end:start])
+        if end > len(data) or end - start < HEADER_BYTES:
+            raise FrameRejected("short", "a frame that is cut off, or has no header")
+        frames.append(data[start:end])
     return frames
 
 

@@ -14,7 +14,7 @@ import contextlib
 import os
 import re
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -187,6 +187,25 @@ class EntryReader:
         queue = () if self._consumer is None else self._consumer.queue
         return [item for item in queue if isinstance(item, StreamMessage)]
 
+    def upcoming(self) -> Iterator[StreamMessage]:
+        """Yield the messages that `poll` would return next without doing anything else. Take none meanwhile."""
+        for item in () if self._consumer is None else self._consumer.queue:
+            if not isinstance(item, StreamMessage):
+                return
+            yield item
+
+    def take(self) -> StreamMessage:
+        """Return the first of `upcoming`."""
+        consumer = self._consumer
+        assert consumer is not None
+        message = consumer.queue.popleft()
+        assert isinstance(message, StreamMessage)
+        consumer.size_bytes -= len(message.data) + len(message.subject)
+        self._after = message.anchor
+        self.caught_up = not message.left
+        self._last = message
+        return message
+
     @property
     def heard_at(self) -> float:
         """When the last message or heartbeat came, by the clock of the event loop."""
@@ -279,13 +298,10 @@ class EntryReader:
             await self._wait(consumer)
         if not consumer.queue:
             return None
-        item = consumer.queue.popleft()
+        item = consumer.queue[0]
         if isinstance(item, StreamMessage):
-            consumer.size_bytes -= len(item.data) + len(item.subject)
-            self._after = item.anchor
-            self.caught_up = not item.left
-            self._last = item
-            return item
+            return self.take()
+        consumer.queue.popleft()
         if item is None:
             self.caught_up = not consumer.queue
             self._last = None

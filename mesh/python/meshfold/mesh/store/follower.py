@@ -24,6 +24,7 @@ from meshfold.mesh.store.opening import StoredOpener
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
 from meshfold.mesh.store.site_frames import SiteFrames
+from meshfold.mesh.store.runs import Runs
 from meshfold.security import Opened
 
 __all__ = ("Follower", "MeshBatches")
@@ -68,6 +69,7 @@ class MeshBatches:
         )
         #: what this node needs for each route; it stays the same, so that a lost grant stops the reader
         self._actions = {route.address: opener.action_for(route) for route in routes}
+        self._runs = Runs(opener, self._frames)
         self._following: Following | None = None
         self._now = asyncio.get_running_loop().time
         #: when the voters were asked last, and the last entry that was read by then
@@ -85,13 +87,27 @@ class MeshBatches:
         """See `Follower.lag`."""
         return self._frames.lag()
 
-    async def poll(self) -> Batch | None:
+    async def poll(self, *, join: bool) -> Batch | None:
         """See `Follower.poll`."""
         self._check_consumer()
+        if join and (joined := self._take_run()) is not None:
+            return joined
         batch = await self._frames.poll(self._take)
         self._check_consumer()
         if batch is None and self._lasting and self.entries.is_idle:
             await self._check_end()
+        return batch
+
+    def _take_run(self) -> Batch | None:
+        """The next `poll` takes a single frame again, which gives other tasks a turn."""
+        run = self._runs.next()
+        if run is None:
+            return None
+        first = run.frames[0]
+        last = run.frames[-1]
+        batch = self.numbering.add(last.entry, last.route, run.opened, run.description)
+        self.missing.reach(first.route, first.entry.seq)
+        self._frames.pass_over(len(run.frames))
         return batch
 
     async def _check_end(self) -> None:
@@ -133,6 +149,7 @@ class MeshBatches:
                     self._opener.want_key(route)
 
     async def _take(self, frame: StoredFrame) -> Batch | None:
+        self._runs.forget()
         route = frame.route
         given = self._routes.given(route)
         if given.placeholders and route.address not in self.numbering.position.first_keys:
@@ -153,7 +170,15 @@ class MeshBatches:
         whole = self.numbering.whole(route, opened)
         if whole is None:
             return None
-        return self._explained(self.numbering.add(frame.entry, route, whole, description))
+        batch = self.numbering.add(frame.entry, route, whole, description)
+        if batch is not None and whole is opened and self._may_begin_run(batch):
+            self._runs.note(frame, opened, batch)
+        return self._explained(batch)
+
+    def _may_begin_run(self, batch: Batch) -> bool:
+        seen = self.numbering.position.sources.get(batch.source)
+        is_newest = seen is not None and seen.last == batch.last_seq
+        return is_newest and self._lasting and batch.schema_id != SNAPSHOT_SCHEMA
 
     async def _take_original(self, frame: StoredFrame, crossing: Crossing) -> Batch | None:
         """One frame that is refused says nothing about the others in its entry."""
@@ -228,9 +253,12 @@ class Follower:
             if (batch := await self.poll()) is not None:
                 yield batch
 
-    async def poll(self) -> Batch | None:
-        """Work on the next frame, and return its batch if that is new. Raises as `next`."""
-        return await self._batches.poll()
+    async def poll(self, *, join: bool = False) -> Batch | None:
+        """Work on the next frame, and return its batch if that is new. Raises as `next`.
+
+        :param join: a batch may have the events of several frames. Where it ends then differs from one reader to the next
+        """
+        return await self._batches.poll(join=join)
 
     def __aiter__(self) -> Self:
         return self

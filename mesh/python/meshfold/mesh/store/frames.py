@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from itertools import chain
 from typing import Any, Final, NamedTuple, TypeVar
 
 from meshfold.core import Route
@@ -106,11 +108,42 @@ class StoredFrames:
             self._frames.clear()
             self._was_read(frame)
             return None
-        self._frames.popleft()
+        self._finish_frame()
+        return result
+
+    def look_ahead(self, last: StoredFrame, frames_max: int, bytes_max: int) -> list[StoredFrame]:
+        """Return the next frames that have arrived, as long as they are of the same route as the last one."""
+        if self._frames and self._frames[0].entry.subject != last.entry.subject:
+            return []
+        frames: list[StoredFrame] = []
+        for frame in chain(self._frames, self._upcoming(last)):
+            bytes_max -= len(frame.data)
+            if len(frames) == frames_max or bytes_max < 0:
+                break
+            frames.append(frame)
+        return frames
+
+    def _upcoming(self, last: StoredFrame) -> Iterator[StoredFrame]:
+        with contextlib.suppress(FrameRejected):
+            for entry in self.entries.upcoming():
+                if entry.subject != last.entry.subject:
+                    return
+                for data in unpack(entry.data):
+                    yield StoredFrame(entry, last.route, data)
+
+    def pass_over(self, frames: int) -> None:
+        """Note that so many of the frames of `look_ahead` were read."""
+        self._work = TURN_BYTES
+        for _ in range(frames):
+            if not self._frames:
+                self._unpack(self.entries.take())
+            self._finish_frame()
+
+    def _finish_frame(self) -> None:
+        frame = self._frames.popleft()
         if not self._frames:
             self._was_read(frame)
             self._numbering.finish(frame.entry)
-        return result
 
     def _was_read(self, frame: StoredFrame) -> None:
         if self._on_read is not None:

@@ -248,11 +248,13 @@ class DurableLog:
         address: Address | None = None,
         *,
         as_draft: bool = False,
+        link: bytes = b"",
     ) -> list[bytes]:
         """Return the frames of a batch. They are always signed, also on a route with secrecy `group`.
 
         :param address: what the frames are bound to, if they hold no events
         :param as_draft: encrypts them for this node alone, which is always possible. `current_keys` reseals them
+        :param link: to the frame before it, if that is small
         :raises TooLarge: if it has more than 64 MiB
         """
         fields: BatchFields = {
@@ -272,7 +274,7 @@ class DurableLog:
         meta = envelope.wrap(batch.meta)
         payload = batch.payload
         if len(meta) + len(payload) <= INLINE_BYTES_MAX:
-            return [sealer.events(address, meta=meta, payload=payload, **fields).whole()]
+            return [sealer.events(address, meta=meta, payload=payload, link=link, **fields).whole()]
         frames = sealer.chunks(address, meta=meta, payload=payload, **fields)
         if len(meta) <= INLINE_BYTES_MAX:
             frames.append(sealer.events(address, meta=meta, payload=b"", **fields))

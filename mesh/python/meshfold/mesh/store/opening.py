@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -26,6 +27,7 @@ from meshfold.mesh.store.proofs import Proofs
 from meshfold.mesh.store.schemas import StoredSchemas
 from meshfold.security import Header, Identity, Opened
 from meshfold.security.epochs import unpack_vector
+from meshfold.security.linked_frames import LinkedFrame
 
 __all__ = ("StoredOpener",)
 
@@ -125,6 +127,23 @@ class StoredOpener:
             opened = result
         numbering.position.first_keys.setdefault(route.address, header.key_epochs)
         return opened
+
+    def open_run(
+        self, previous: StoredFrame, sender: Identity, frames: Sequence[StoredFrame]
+    ) -> list[LinkedFrame]:
+        """Open the frames that continue one whose payload was just opened. There are none if a right has ended since.
+
+        :raises FrameRejected, KeyMissing: as `Opener.open_linked`
+        """
+        route = previous.route
+        incarnation = Header.parse(previous.data).incarnation
+        if self.action_for(route) is Action.META_READ or not self._proofs.is_entitled(
+            route.addr, sender.tag, incarnation
+        ):
+            return []
+        return self._sealing.opener.open_linked(
+            route.addr, previous.data, [frame.data for frame in frames], sender
+        )
 
     def _pass(
         self, route: Route[Any], header: Header, numbering: Numbering, why: _NoKey, may_skip: bool

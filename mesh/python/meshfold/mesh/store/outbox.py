@@ -20,6 +20,7 @@ from meshfold.mesh.protocol.store import Declared, Retention
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX, pack
 from meshfold.mesh.store.local_store import LocalStore, OutboxTotals
 from meshfold.mesh.store.row_log import Row
+from meshfold.security.linked_frames import link_to
 
 __all__ = ("BrokerReceipt", "Outbox")
 
@@ -73,6 +74,8 @@ class Outbox:
         self._recent_bytes = 0
         #: the timestamp of the last events, of whichever run
         self.stamp = 0
+        #: for the next frame
+        self.link = b""
         #: the progress that is known to be on the disk, and the one that was last given to the store
         self._saved = self._noted = _Progress()
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
@@ -156,6 +159,7 @@ class Outbox:
     def add(self, frames: list[bytes], events: int, at_ms: int) -> Row:
         """Number a batch. The caller writes the row, and then sets `written`."""
         self.last += 1
+        self.link = link_to(frames[-1])
         row = Row(self._route, self.last, at_ms, events, pack(frames))
         self.events += events
         self.size_bytes += len(row.frames)

@@ -121,6 +121,10 @@ class Proofs:
                 )
         return self._writers[tag]
 
+    def is_entitled(self, address: Address, tag: bytes, incarnation: bytes) -> bool:
+        """Return whether `writer` accepts all entries of a run of a node, without an attestation."""
+        return not self._starts.is_refused(tag, incarnation) and self.owns(address, tag)
+
     def owns(self, address: Address, tag: bytes) -> bool:
         """Return whether a writer may still publish on a route, as far as this node knows."""
         if tag not in self._writers and (known := self._directory.lookup(tag)) is not None:

@@ -68,7 +68,9 @@ class SealingQueue:
         self.sealed_seq = batch.last_seq
         writer = self._writer
         try:
-            frames = self._log.seal(self._route, batch, stamp, self._envelope, as_draft=as_draft)
+            frames = self._log.seal(
+                self._route, batch, stamp, self._envelope, as_draft=as_draft, link=writer.outbox.link
+            )
             writer.staged.append(writer.outbox.add(frames, batch.count, stamp >> 16))
             writer.outbox.stamp = stamp
         except TooLarge:

@@ -103,7 +103,7 @@ class RouteWriter:
         if outbox.is_full and (error := self._committer.error or self.refusal):
             raise error.with_traceback(None)
         stamp = await self._log.wait_for_stamp(self.route)
-        self.add(self._log.seal(self.route, batch, stamp, envelope, schema_id), batch.count)
+        self.add(self._log.seal(self.route, batch, stamp, envelope, schema_id, link=outbox.link), batch.count)
         last = outbox.last
         await outbox.until(lambda: outbox.sent >= last or self.refusal)
         if outbox.sent < last and (error := self.refusal):

@@ -336,9 +336,10 @@ class GrantHandlers:
         holder = directory.lookup(tag)
         if holder is not None and self._me.is_ours(holder):
             await self._responder.answer_self(GRANTED, NOTHING)
-        elif holder is not None:
+        else:
+            # Also if it is not known here yet: it may have fetched its grants a moment ago, from another voter.
             self._unnotified[tag] = None
-            if directory.alive(tag):
+            if holder is not None and directory.alive(tag):
                 with contextlib.suppress(MeshfoldError):
                     await self._requester.ask(holder, GRANTED, NOTHING)
                     self._unnotified.pop(tag, None)

@@ -54,7 +54,11 @@ class _InHand:
 
     @property
     def name(self) -> str:
-        return f"{self.batch.source.hex()} {self.batch.first_seq + self.batch.seen}"
+        return _name(self.batch, self.batch.first_seq + self.batch.seen)
+
+
+def _name(batch: Batch, first_seq: int) -> str:
+    return f"{batch.source.hex()} {first_seq}"
 
 
 class TaskInputs:
@@ -134,7 +138,7 @@ class TaskInputs:
             return converted_pieces([letter.event], letter.description)[0]
         if self._in_hand is None:
             anchor = self.follower.position.anchor
-            batch = await self.follower.poll()
+            batch = await self.follower.poll(join=True)
             if batch is None:
                 return None
             in_hand = self._in_hand = _InHand(batch, anchor, deque())
@@ -169,7 +173,11 @@ class TaskInputs:
             return
         batch = in_hand.batch
         self._in_hand = None
-        self._graph.head.begun.pop(in_hand.name, None)
+        begun = self._graph.head.begun
+        begun.pop(in_hand.name, None)
+        if count:
+            # An earlier term had joined more frames into this batch.
+            begun[_name(batch, batch.last_seq + 1)] = count
         self._graph.task.finished_batch()
         self.done_seq = batch.seq
         self.done_bytes += len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES

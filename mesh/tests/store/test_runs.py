@@ -1,0 +1,60 @@
+"""A reader that catches up on single events verifies few signatures, and gets what it would have got one by one."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+from meshfold.security import Opener
+from meshfold.testing import SimulatedMesh
+from simulated_work import NUMBERS, Plant, doubling, singleton
+
+EVENTS = 120
+
+
+@pytest.fixture
+async def plant(simulated_mesh: SimulatedMesh) -> Plant:
+    plant = await Plant.start(simulated_mesh)
+    shared = await plant.source.share(NUMBERS, contract="at_least_once").ready()
+    for number in range(EVENTS):
+        plant.source.graph.publish(NUMBERS, number, key=f"tag {number % 7}")
+        await shared.reached("durable")
+    return plant
+
+
+async def test_a_backlog_of_single_events_needs_few_signatures(
+    plant: Plant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    verified: list[object] = []
+    verify = Opener.verify_stored
+
+    def counting(*given: Any) -> object:
+        verified.append(given)
+        return verify(*given)
+
+    monkeypatch.setattr(Opener, "verify_stored", counting)
+    office = await plant.mesh.start("office")
+    events: list[Any] = []
+    office.graph.observe(NUMBERS, events.append)
+    office.read(NUMBERS, name="historian")
+    await plant.mesh.until(lambda: len(events) == EVENTS)
+    assert [(event.seq, event.value, event.key) for event in events] == [
+        (number + 1, number, f"tag {number % 7}") for number in range(EVENTS)
+    ]
+    assert len(verified) < EVENTS / 4
+    await plant.is_well()
+
+
+async def test_work_that_is_killed_within_a_run_repeats_and_loses_nothing(plant: Plant) -> None:
+    def slow(number: int) -> int:
+        time.sleep(0.03)
+        return number
+
+    await plant.workers(singleton(doubling(slow)))
+    for done in (30, 70):
+        await plant.mesh.until(lambda: len(plant.results) >= done, within=30)  # noqa: B023 - it is called at once
+        plant.mesh.kill("w1")
+        await plant.mesh.restart("w1")
+    await plant.has([2 * number for number in range(EVENTS)])
+    await plant.is_well()
