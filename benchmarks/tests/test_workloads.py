@@ -1,0 +1,22 @@
+"""The workloads run, at a size that measures nothing."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from benchmarks.workloads.__main__ import WORKLOADS
+from benchmarks.workloads.chart import chart
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_a_workload_gives_figures_that_can_be_drawn(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path))
+    comparisons = WORKLOADS[name](quick=True)
+    assert any(comparison.ours > 0 for comparison in comparisons)
+    ElementTree.fromstring(chart([comparison for comparison in comparisons if comparison.ours > 0]))

@@ -1,0 +1,247 @@
+"""`Bench`: the processes of one measurement, and what they use.
+
+Each role has a process of its own, so that its processor time and its writes can be read from outside.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import multiprocessing
+import os
+import socket
+import subprocess
+import tempfile
+import time
+import traceback
+from collections.abc import Callable, Generator
+from dataclasses import dataclass, field
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import psutil
+from meshfold.core import Action
+from meshfold.mesh import Node
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.transport.broker.server import find_server
+from meshfold.security import Capability
+
+__all__ = ("WAIT_S", "Bench", "Comparison", "Member", "Role", "Usage", "free_port", "on_the_beat", "until")
+
+WAIT_S: Final = 300.0
+#: Names a folder. py-spy then samples each Python process while it is measured, and writes its stacks there.
+PROFILES_VARIABLE: Final = "MESHFOLD_BENCHMARK_PROFILES"
+
+
+class Comparison(NamedTuple):
+    """A figure of Meshfold beside that of a peer. Lower is better."""
+
+    case: str
+    unit: str
+    ours: float
+    peer: str = ""
+    theirs: float = 0.0
+
+
+@dataclass
+class Usage:
+    """What each process has used."""
+
+    seconds: float = 0.0
+    processor_s: dict[str, float] = field(default_factory=dict[str, float])
+    written_bytes: dict[str, int] = field(default_factory=dict[str, int])
+    #: what the broker has read from its sockets and files
+    broker_bytes: int = 0
+
+    def us_each(self, count: int) -> float:
+        """Return the processor time of all processes for each of so many things, in microseconds."""
+        return sum(self.processor_s.values()) / count * 1e6
+
+
+class Role:
+    """An object in another process. Its methods run there, in an event loop."""
+
+    def __init__(self, kind: type) -> None:
+        context = multiprocessing.get_context("spawn")
+        self._pipe, theirs = context.Pipe()
+        self.process = context.Process(target=_serve, args=(kind, theirs))
+        self.process.start()
+        theirs.close()
+
+    def begin(self, method: str, *arguments: object) -> None:
+        """Call a method without waiting for it."""
+        self._pipe.send((method, arguments))
+
+    def result(self) -> Any:
+        """Return the result of the oldest call."""
+        if not self._pipe.poll(2 * WAIT_S):
+            raise TimeoutError("a process of the benchmark does not answer")
+        failure, value = self._pipe.recv()
+        if failure:
+            raise RuntimeError(failure)
+        return value
+
+    def call(self, method: str, *arguments: object) -> Any:
+        """Call a method, and return its result."""
+        self.begin(method, *arguments)
+        return self.result()
+
+    def kill(self) -> None:
+        """End the process at once. Idempotent."""
+        self.process.kill()
+        self.process.join()
+        self._pipe.close()
+
+
+def _serve(kind: type, pipe: Connection) -> None:
+    async def answer_calls() -> None:
+        target = kind()
+        while True:
+            method, arguments = await asyncio.to_thread(pipe.recv)
+            try:
+                value = getattr(target, method)(*arguments)
+                pipe.send(("", await value if inspect.isawaitable(value) else value))
+            except Exception:  # noqa: BLE001 - the caller raises it
+                pipe.send((traceback.format_exc(), None))
+
+    with contextlib.suppress(EOFError):
+        asyncio.run(answer_calls())
+
+
+class Member:
+    """The base of roles that are nodes."""
+
+    node: Node
+
+    async def join(self, name: str, context: Path) -> None:
+        """Open the node. It runs until its process is killed."""
+        self.node = await Node.open(name, context=context).__aenter__()
+
+
+class Bench(contextlib.ExitStack):
+    """A temporary folder with a broker and other processes. They end with the block."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="bench")))
+        self._pids: dict[str, int] = {}
+        self._mesh: LocalMesh | None = None
+
+    def role(self, name: str, kind: type) -> Role:
+        """Start a process with an object of a class."""
+        role = Role(kind)
+        self.callback(role.kill)
+        assert role.process.pid is not None
+        self._pids[name] = role.process.pid
+        return role
+
+    def kill(self, name: str, role: Role) -> None:
+        """End a process as `kill -9` does."""
+        del self._pids[name]
+        role.kill()
+
+    def member(self, name: str, kind: type[Member], *, works: bool = False) -> Role:
+        """Start a node. The first call starts a broker and a voter.
+
+        :param works: let it run work, whose outputs belong to `work`
+        """
+        if self._mesh is None:
+            self._mesh = self.enter_context(LocalMesh(self.folder / "mesh"))
+            assert self._mesh.server is not None
+            self._pids["broker"] = self._mesh.server.pid
+            self.member("hub", Member)
+        if works:
+            owned = ("state.internal.work.>", "read.logical.work.>")
+            self._mesh.grant(name, *(Capability(Action.OWN, pattern) for pattern in owned))
+        assert self._mesh.context is not None
+        role = self.role(name, kind)
+        role.call("join", name, self._mesh.context.path)
+        return role
+
+    def plain_broker(self) -> str:
+        """Start a NATS server for a peer, and return its URL. It writes to its disk as often as that of a mesh."""
+        port = free_port()
+        settings = self.folder / "nats.conf"
+        settings.write_text(
+            f'listen: 127.0.0.1:{port}\njetstream {{ store_dir: "{self.folder}", sync_interval: "1s" }}\n'
+        )
+        server = self.enter_context(
+            subprocess.Popen([find_server(), "-c", settings], stderr=subprocess.DEVNULL)
+        )
+        self.callback(server.kill)
+        self._pids["broker"] = server.pid
+        return f"nats://127.0.0.1:{port}"
+
+    @contextlib.contextmanager
+    def measuring(self, label: str) -> Generator[Usage]:
+        """Measure a block. The result is complete when the block has ended."""
+        usage = Usage()
+        with self._profiling(label):
+            before = self._used()
+            yield usage
+            after = self._used()
+        usage.seconds = after.seconds - before.seconds
+        usage.broker_bytes = after.broker_bytes - before.broker_bytes
+        for name in self._pids:
+            usage.processor_s[name] = after.processor_s[name] - before.processor_s[name]
+            usage.written_bytes[name] = after.written_bytes[name] - before.written_bytes[name]
+        if folder := os.environ.get(PROFILES_VARIABLE):
+            shares = ", ".join(f"{name} {seconds:.3f} s" for name, seconds in usage.processor_s.items())
+            Path(folder, f"{label}.txt").write_text(shares + "\n")
+
+    def _used(self) -> Usage:
+        usage = Usage(time.monotonic())
+        for name, pid in self._pids.items():
+            counters = psutil.Process(pid).io_counters()
+            # The id that `clock_getcpuclockid` returns on Linux. The times of psutil come in steps of 10 ms.
+            usage.processor_s[name] = time.clock_gettime((~pid << 3) | 2)
+            usage.written_bytes[name] = counters.write_bytes
+            if name == "broker":
+                usage.broker_bytes = counters.read_chars
+        return usage
+
+    @contextlib.contextmanager
+    def _profiling(self, label: str) -> Generator[None]:
+        folder = os.environ.get(PROFILES_VARIABLE)
+        with contextlib.ExitStack() as spies:
+            for name, pid in self._pids.items() if folder else ():
+                if name != "broker":
+                    options = [
+                        "--nonblocking",
+                        "--rate=250",
+                        "--format=raw",
+                        f"--output={folder}/{label}.{name}",
+                    ]
+                    command = ["py-spy", "record", f"--pid={pid}", *options]
+                    spy = spies.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
+                    spies.callback(spy.send_signal, 2)
+            yield
+
+
+def free_port() -> int:
+    """Return a TCP port that nobody listens on."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port: int = listener.getsockname()[1]
+        return port
+
+
+async def until(condition: Callable[[], object], seconds: float = WAIT_S) -> None:
+    """Return when a condition is true.
+
+    :raises TimeoutError: if it is not after so many seconds
+    """
+    async with asyncio.timeout(seconds):
+        while not condition():  # noqa: ASYNC110 - the condition is not ours
+            await asyncio.sleep(0.01)
+
+
+async def on_the_beat(hertz: float, seconds: float, step: Callable[[int], object]) -> None:
+    """Call a function with 0, 1, 2 and so on, at a steady rate. It may be async."""
+    loop = asyncio.get_running_loop()
+    begun = loop.time()
+    for number in range(round(hertz * seconds)):
+        if inspect.isawaitable(result := step(number)):
+            await result
+        await asyncio.sleep(begun + (number + 1) / hertz - loop.time())

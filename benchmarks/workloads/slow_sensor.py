@@ -1,0 +1,66 @@
+"""What a sensor with one durable event a second writes to its disk, and its reader. With and without a delay of 10 s.
+
+Five of each run side by side, for long enough that the row log of a sensor without a delay is full once.
+"""
+
+from __future__ import annotations
+
+from statistics import median
+from typing import Final
+
+import meshfold as mf
+
+from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, on_the_beat
+
+__all__ = ("measure",)
+
+DELAYS: Final = {"prompt": None, "delayed": "10s"}
+DAY_S: Final = 86_400
+
+
+def _route(sensor: str) -> mf.Route[int]:
+    return mf.route(sensor, "tank", "level", int, keep="7d", delay=DELAYS[sensor.split("-")[0]])
+
+
+class Sensor(Member):
+    """Publishes."""
+
+    async def run(self, seconds: float) -> None:
+        level = _route(self.node.name)
+        await on_the_beat(1, seconds, lambda number: self.node.publish(level, number))
+
+
+class Historian(Member):
+    """Reads with a name."""
+
+    async def read(self, sensor: str) -> None:
+        self.node.graph.observe(_route(sensor), lambda event: None)
+        await self.node.read(_route(sensor), name="historian").ready(WAIT_S)
+
+
+def measure(*, quick: bool) -> list[Comparison]:
+    """Measure the bytes that each process gives to the disk."""
+    copies, warm_s, seconds = (1, 1, 1) if quick else (5, 20, 260)
+    names = [f"{kind}-{number}" for kind in DELAYS for number in range(copies)]
+    with Bench() as bench:
+        sensors = [bench.member(name, Sensor) for name in names]
+        for name, sensor in zip(names, sensors, strict=True):
+            sensor.call("run", 1)
+            bench.member(f"reader-of-{name}", Historian).call("read", name)
+        for duration_s in (warm_s, seconds):
+            with bench.measuring("slow-sensor") as usage:
+                for sensor in sensors:
+                    sensor.begin("run", duration_s)
+                for sensor in sensors:
+                    sensor.result()
+
+    def daily(prefix: str) -> float:
+        written = (size for name, size in usage.written_bytes.items() if name.startswith(prefix))
+        return median(written) / usage.seconds * DAY_S / 1e6
+
+    return [
+        Comparison("disk writes of a sensor at 1 Hz", "MB/day", daily("prompt")),
+        Comparison("disk writes of its reader", "MB/day", daily("reader-of-prompt")),
+        Comparison("disk writes of that sensor with a delay of 10 s", "MB/day", daily("delayed")),
+        Comparison("disk writes of its reader then", "MB/day", daily("reader-of-delayed")),
+    ]
