@@ -23,8 +23,8 @@ from meshfold.mesh.store.numbering import Numbering
 from meshfold.mesh.store.opening import StoredOpener
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
-from meshfold.mesh.store.site_frames import SiteFrames
 from meshfold.mesh.store.runs import Runs
+from meshfold.mesh.store.site_frames import SiteFrames
 from meshfold.security import Opened
 
 __all__ = ("Follower", "MeshBatches")

@@ -167,6 +167,8 @@ class GrantHandlers:
                 refused = str(error)
         # A member without a grant is registered, too: its name is taken from now on.
         self._check_possession(sender, request)
+        # Before anything is awaited, so that a grant which is issued meanwhile is announced.
+        self._unnotified.pop(sender.tag, None)
         await self._members.note(sender)
         await self._dormancy.note_seen(sender)
         await self.copy_to_replica(sender)
@@ -180,7 +182,6 @@ class GrantHandlers:
             sender = trust.directory.admit(renewed.identity)
         await self.note_renewable(renewed.grants)
         await self._members.note(sender)
-        self._unnotified.pop(sender.tag, None)
         # A grant may have ended while the log was written.
         valid = self._store.grants_with_keys(sender.tag)
         if not valid:
