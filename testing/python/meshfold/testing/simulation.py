@@ -149,10 +149,12 @@ class Simulation:
     def _end_processes(self) -> None:
         scheduler = self.scheduler
         processes = self.world.processes
+        # The moment of a round is shared by all processes.
+        rounds = range(END_ROUNDS + 3 * len(processes))
         # Without sockets, nothing waits for an answer.
         for process in processes:
             process.disconnect()
-        for _ in range(END_ROUNDS):
+        for _ in rounds:
             tasks = [task for loop in self._loops() if loop.is_running() for task in asyncio.all_tasks(loop)]
             if not tasks:
                 break
@@ -167,7 +169,7 @@ class Simulation:
             self._run_a_moment()
             scheduler.now_ns += nanoseconds(END_JUMP_S)
         scheduler.ends_sleepers = True
-        for _ in range(END_ROUNDS):
+        for _ in rounds:
             if not scheduler.sleepers:
                 break
             for sleeper in list(scheduler.sleepers):
