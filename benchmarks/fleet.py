@@ -56,9 +56,10 @@ async def _run_edges(folder: Path, count: int) -> None:
         for number in range(count):
             name = f"edge-{number}"
             mesh = stack.enter_context(LocalMesh(folder / name, name=name))
-            hub = await stack.enter_async_context(mesh.node("hub"))
-            await hub.query(RULES_APPLY, RulesText(EDGE_RULES))
-            await hub.query(LINK_JOIN, JoinSite((folder / "token").read_text(), name))
+            await stack.enter_async_context(mesh.node("hub"))
+            async with mesh.node("operator") as operator:
+                await operator.query(RULES_APPLY, RulesText(EDGE_RULES))
+                await operator.query(LINK_JOIN, JoinSite((folder / "token").read_text(), name))
             link = await stack.enter_async_context(mesh.node("link-1"))
             stack.callback(asyncio.create_task(link.run_links()).cancel)
             async with mesh.node("sensor") as sensor:
@@ -79,13 +80,14 @@ def _free_port() -> int:
 async def _measure(folder: Path, count: int, seconds: float) -> list[Result]:
     async with contextlib.AsyncExitStack() as stack:
         mesh = stack.enter_context(LocalMesh(folder / "centre", name="centre"))
-        hub = await stack.enter_async_context(mesh.node("hub"))
+        await stack.enter_async_context(mesh.node("hub"))
         alone = Use.of_centre()
-        rules = f'[links.edges]\nsites = ["edge-*"]\nlisten = "127.0.0.1:{_free_port()}"\n'
-        await hub.query(RULES_APPLY, RulesText(rules))
-        (folder / "token").write_text(
-            (await hub.query(LINK_INVITE, InviteSites("edges", "centre", count))).token
-        )
+        address = f"127.0.0.1:{_free_port()}"
+        rules = f'[links.edges]\nsites = ["edge-*"]\nlisten = "{address}"\nrelay = "nats://{address}"\n'
+        async with mesh.node("operator") as operator:
+            await operator.query(RULES_APPLY, RulesText(rules))
+            invited = await operator.query(LINK_INVITE, InviteSites("edges", "centre", count))
+        (folder / "token").write_text(invited.token)
         link = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",

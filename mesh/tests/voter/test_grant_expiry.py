@@ -20,11 +20,11 @@ from meshfold.mesh import Node
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
-from meshfold.mesh.member.enrolment.link_grants import link_capabilities
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold.mesh.protocol.store import DURABLE_FOLLOW, Anchor, FollowRoutes
+from meshfold.mesh.rules.links import CARRYING
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.voter.grant_expiry import ENDED
 from meshfold.mesh.voter.policy_rules import loses_rights, lost_paths
@@ -407,7 +407,7 @@ def test_only_the_rights_and_keys_that_no_remaining_grant_gives_are_lost() -> No
 
 
 def test_the_keys_that_a_link_passed_to_another_site_are_lost_with_its_grant() -> None:
-    (capabilities,) = link_capabilities("ab12", [BELOW_EDGE], [], blind=True)
+    capabilities = Capability(Action.REPLAY_READ, BELOW_EDGE), CARRYING
     link = grant_of(*capabilities)
     assert lost_paths(link, [grant_of(Capability(Action.REPLAY_READ, ">"))]) == [EDGE]
     assert lost_paths(link, [grant_of(*capabilities)]) == []

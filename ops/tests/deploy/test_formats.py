@@ -20,8 +20,7 @@ from meshfold.core.writes.kept import KeptWrites
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment.backup_file import create_backup, open_backup
 from meshfold.mesh.member.enrolment.init_mesh import init_mesh
-from meshfold.mesh.sites import invitation
-from meshfold.mesh.sites.folder import LinkFolder
+from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.rules import Rules
 from meshfold.mesh.store.local_store import LocalStore
@@ -29,6 +28,7 @@ from meshfold.mesh.store.operator_states import OperatorStates
 from meshfold.mesh.store.row_log import Row
 from meshfold.ops.cli.app import command_tree
 from meshfold.ops.packs import Packs, build_pack
+from meshfold.security.tunnel import Card
 from meshfold.testing import SimulatedMesh
 from msgspec import msgpack
 from packing import network_source
@@ -61,8 +61,10 @@ def backup(folder: Path) -> list[Callable[[], object]]:
 
 
 def link_folder(folder: Path) -> list[Callable[[], object]]:
-    made = init_mesh(folder, LOCK, mesh="plant", voters=["hub"], url="nats://127.0.0.1:4222")
-    invitation.invite(made.context, "bergen", "nats://127.0.0.1:4223", Rules())
+    made = LinkFolder(folder, "bergen")
+    card = Card(bytes(32), bytes(16), bytes(32), bytes(32), bytes(32))
+    with made.running():
+        made.prepare(LinkSettings("bergen", "bergen", Rules(), card, card))
     return [lambda: LinkFolder(folder, "bergen"), lambda: LinkFolder.all(folder)]
 
 

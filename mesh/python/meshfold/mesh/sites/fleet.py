@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
@@ -27,6 +27,9 @@ from meshfold.mesh.sites.relay_access import RelayAccess
 from meshfold.security import Identity
 
 __all__ = ("LinkFleet",)
+
+#: Seconds that a grant may be missing before that is a problem, and between two questions for it.
+GRANT_S: Final = 5.0
 
 _Entries = dict[LaneImporter, list[tuple[int, bytes]]]
 
@@ -63,6 +66,8 @@ class LinkFleet:
         self.links: dict[str, SiteLink] = {}
         self._failures: dict[str, str] = {}
         self._routes: list[ListedRoute] = []
+        self._lacking: set[str] = set()
+        scope.every("checking the grants", GRANT_S, self._check_grants)
         scope.every("finding routes", RETRY_S, self._find_routes)
         scope.spawn("checking the store", self._check_store())
 
@@ -149,6 +154,16 @@ class LinkFleet:
     def _note_all(self, subject: str, problem: str = "") -> None:
         for link in self.links.values():
             link.note(subject, problem)
+
+    async def _check_grants(self) -> None:
+        """Ask for grants that the plan needs, so that no link waits for the next regular refresh."""
+        lacking = {name for name, link in self.links.items() if link.lacks_grant()}
+        for name, link in self.links.items():
+            lasts = name in lacking and name in self._lacking
+            link.note("grant", f"{self._parts.me.name} lacks one that the rules give it" if lasts else "")
+        if lacking & self._lacking:
+            self._parts.policy_sync.refresh_needed.set()
+        self._lacking = lacking
 
     async def _find_routes(self) -> None:
         if not any(link.settings.rules.routes for link in self.links.values()):

@@ -15,7 +15,7 @@ from meshfold.core.errors import FrameRejected, MeshfoldError, WiringError
 from meshfold.core.logs import get_logger
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import administers
-from meshfold.mesh.member.enrolment.link_grants import carries, selects
+from meshfold.mesh.member.enrolment.link_grants import carried, carries, selects
 from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.links import LinkedSite, PlannedLink
 from meshfold.mesh.protocol.site_names import METADATA, address_of, is_mirror, mirror_of
@@ -38,6 +38,7 @@ __all__ = ("RETRY_S", "PlannedEnd", "SiteLink")
 
 #: Seconds before work that failed begins again.
 RETRY_S: Final = 2.0
+NO_GRANT: Final = "the receiving end has no grant to store it"
 
 _log = get_logger("meshfold.mesh")
 _parse: Final = lru_cache(16 * LANES_MAX)(Address.parse)
@@ -119,6 +120,13 @@ class SiteLink:
         """Whether the rules send a route to the other site."""
         return selects(self._rules.routes, address)
 
+    def lacks_grant(self) -> bool:
+        """Whether this node may not send or store what the rules say."""
+        parts = self._parts
+        held = carried(parts.trust.book.grants_of(parts.me.identity.tag))
+        may_send = all(selects(held, pattern) for pattern in self._rules.routes)
+        return not may_send or any(lane.refused == NO_GRANT for lane in self.journal.incoming.values())
+
     def _may_leave(self, lane: str) -> bool:
         parts = self._parts
         route = address_of(lane)
@@ -139,7 +147,7 @@ class SiteLink:
         if not (is_plain and is_from_third and selects(self._rules.accept, route)):
             return "the receiving site does not accept this route"
         owns = self._parts.trust.book.probe(self._parts.me.identity.tag, Action.OWN, mirror).allowed
-        return "" if owns else "the receiving end has no grant to store it"
+        return "" if owns else NO_GRANT
 
     def note(self, subject: str, problem: str = "") -> None:
         """Set or clear a problem. The reports and the other end show it."""
