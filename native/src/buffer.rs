@@ -22,6 +22,7 @@ impl PayloadView {
         self.0.len()
     }
 
+    #[allow(clippy::needless_pass_by_value, reason = "as PyO3 declares the slot")]
     unsafe fn __getbuffer__(
         slf: Bound<'_, Self>,
         view: *mut ffi::Py_buffer,
@@ -56,6 +57,7 @@ impl PayloadDraft {
         self.bytes.len()
     }
 
+    #[allow(clippy::needless_pass_by_value, reason = "as PyO3 declares the slot")]
     unsafe fn __getbuffer__(
         slf: Bound<'_, Self>,
         view: *mut ffi::Py_buffer,
