@@ -61,7 +61,9 @@ async def _run_edges(folder: Path, count: int) -> None:
                 await operator.query(RULES_APPLY, RulesText(EDGE_RULES))
                 await operator.query(LINK_JOIN, JoinSite((folder / "token").read_text(), name))
             link = await stack.enter_async_context(mesh.node("link-1"))
-            stack.callback(asyncio.create_task(link.run_links()).cancel)
+            running = asyncio.create_task(link.run_links())
+            stack.push_async_callback(asyncio.wait, [running])
+            stack.callback(running.cancel)
             async with mesh.node("sensor") as sensor:
                 await asyncio.gather(
                     *(sensor.publish(r, 1.0, until="replicated", timeout=WAIT_S) for r in ROUTES)
@@ -91,7 +93,7 @@ async def _measure(folder: Path, count: int, seconds: float) -> list[Result]:
         link = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
-            "meshfold.mesh",
+            "meshfold",
             "link",
             "run",
             "--context",
