@@ -7,7 +7,7 @@ import json
 import sys
 from collections.abc import Callable, Iterable
 
-from benchmarks import actors, durable, failover, fleet, growth, latency, local, operators, seal, wire
+from benchmarks import actors, durable, failover, fleet, growth, latency, local, operators, seal, sites, wire
 from benchmarks.peers import with_peers
 from benchmarks.reference import Case, Result, run_cases, run_figures
 
@@ -62,6 +62,12 @@ def _durable(run: Run) -> None:
     run.results += run_figures(durable.DURABLE_FIGURES, quick=run.quick)
 
 
+def _sites(run: Run) -> None:
+    results, missing = sites.run_sites(quick=run.quick)
+    run.results += results
+    run.missing += missing
+
+
 SUITES: dict[str, Callable[[Run], None]] = {
     "local": _local,
     "actors": _actors,
@@ -69,6 +75,7 @@ SUITES: dict[str, Callable[[Run], None]] = {
     "mesh": _mesh,
     "fleet": _fleet,
     "durable": _durable,
+    "sites": _sites,
 }
 
 
