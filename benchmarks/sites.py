@@ -101,9 +101,10 @@ async def _backlog(edge: Edge, centre: Node, *, quick: bool) -> list[Result]:
     sizes = [50_000, *[5000] * 10] if quick else [300_000, *[5000] * 60]
     pictures = asyncio.Queue[object]()
     alarms = asyncio.Queue[object]()
-    for r, arrivals in ((PICTURES, pictures), (ALARMS, alarms)):
-        centre.graph.observe(r.at_site(edge.name), arrivals.put_nowait)
-        centre.read(r.at_site(edge.name), since="first")
+    centre.graph.observe(PICTURES.at_site(edge.name), pictures.put_nowait)
+    centre.graph.observe(ALARMS.at_site(edge.name), alarms.put_nowait)
+    centre.read(PICTURES.at_site(edge.name), since="first")
+    centre.read(ALARMS.at_site(edge.name), since="first")
     await edge.sensor.publish(ALARMS, 0.0)
     await edge.sensor.publish(PICTURES, b"first")
     await alarms.get()
