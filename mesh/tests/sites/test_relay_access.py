@@ -22,7 +22,7 @@ from meshfold.security.tunnel import Card
 from plain_server import PlainServer, write_pair
 from storing import eventually
 
-CENTRE = Card(*(bytes(size) for size in (32, 16, 32, 32)), b"c" * 32)
+CENTRE = Card(bytes(32), bytes(16), bytes(32), bytes(32), b"c" * 32)
 EDGE = CENTRE._replace(tunnel_pub=b"e" * 32)
 PROXY_LOGIN = b"Proxy-Authorization: Basic " + base64.b64encode(b"plant:se@cret")
 
