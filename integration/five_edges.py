@@ -39,6 +39,7 @@ SHAPES = {
     "edge-4": Shape(10_000_000, 0.01, 0.0),
 }
 #: Each edge publishes a small event each second, and after so many a large one.
+PERIOD_S = 1
 LARGE_EVERY = 60
 LARGE_BYTES = 100_000
 #: Seconds between two kills, and for anything that is waited for.
@@ -76,7 +77,7 @@ async def run_edge(seconds: int, folder: Path, name: str) -> None:
                 for number in range(1, seconds + 1):
                     values.append(os.urandom(50 if number % LARGE_EVERY else LARGE_BYTES))
                     await sensor.publish(READINGS, values[-1])
-                    await asyncio.sleep(1)
+                    await asyncio.sleep(PERIOD_S)
                 (folder / f"{name}.published").touch()
                 end = sites.LinkFolder(mesh.state_dir, "centre")
                 await until(lambda: sites.verify(end).equal and summary(values, end)["readable"] == seconds)
