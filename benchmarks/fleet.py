@@ -76,7 +76,7 @@ async def _run_edges(folder: Path, count: int) -> None:
 def _free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+        return int(probe.getsockname()[1])
 
 
 async def _measure(folder: Path, count: int, seconds: float) -> list[Result]:
