@@ -55,7 +55,7 @@ class Tree:
 
 
 READINGS = route("plant", "in", "readings", schema=Schema.of(Reading))
-ODD = st.sampled_from(
+ODD: st.SearchStrategy[Any] = st.sampled_from(
     [None, True, 1, 1.5, math.nan, math.inf, 2**63, 2**64, "text", "\ud800", b"x", [], {1: []}]
 )
 NOTES = st.dictionaries(
