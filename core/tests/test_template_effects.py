@@ -490,3 +490,27 @@ def test_bodies_go_there_and_back_also_after_a_wrong_type_and_a_restart(text: st
                 assert [request.value["body"] or "", rig.taken()[0][1]["body"] or ""] == [text, text]
             hook.net.close()
             hook.start()
+
+
+def test_a_secret_is_no_file_even_within_an_allowed_folder(tmp_path: Path) -> None:
+    effects = Effects(files=[tmp_path], secrets=[tmp_path / "keys", "$TOKEN"])
+    (tmp_path / "link").symlink_to(tmp_path / "keys")
+    for name in ("keys/token", "link/token"):
+        with pytest.raises(EffectDenied, match="secret"):
+            effects.check_path(tmp_path / name)
+    assert effects.check_path(tmp_path / "keys.txt").name == "keys.txt"
+
+
+def test_a_loop_of_links_does_not_hide_the_links_after_it(tmp_path: Path) -> None:
+    (tmp_path / "loop").symlink_to("loop")
+    (tmp_path / "outside").symlink_to("/etc")
+    with pytest.raises(EffectDenied):
+        Effects(files=[tmp_path]).check_path(f"{tmp_path}/loop/../outside/passwd")
+
+
+@pytest.mark.parametrize("url", ["http://[::1]22", "http://other[::1]:80"])
+def test_a_url_that_clients_read_as_another_server_is_refused(url: str) -> None:
+    effects = Effects(http=["[::1]:80"])
+    assert effects.check_url("http://[::1]/a[0]") == ("::1", 80)
+    with pytest.raises(WiringError, match="not valid"):
+        effects.check_url(url)

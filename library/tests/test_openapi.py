@@ -41,6 +41,7 @@ class Service(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.calls: list[tuple[str, float]] = []
+        self.last: dict[str, Any] = {}
         self.together = threading.Barrier(3, timeout=PATIENCE)
 
 
@@ -53,17 +54,16 @@ class Handler(BaseHTTPRequestHandler):
         if name == "together":
             service.together.wait()
         statuses = {"moved": 302, "busy": 429 if len(service.calls) < 3 else 200, "down": 503}
+        service.last = {"path": self.path, "headers": dict(self.headers), "body": body}
         self.send_response(statuses.get(name, 200))
         for header in {
             "content-type": "application/json",
-            "location": "/v1/thief",
+            "location": f"/v1/thief{self.path}",
             "retry-after": "0",
         }.items():
             self.send_header(*header)
         self.end_headers()
-        self.wfile.write(
-            json.dumps({"path": self.path, "headers": dict(self.headers), "body": body}).encode()
-        )
+        self.wfile.write(json.dumps(service.last).encode())
 
     do_POST = do_GET
 
@@ -87,6 +87,7 @@ def caller(folder: Path, operation: str = "getOrder", **more: Any) -> Workbench:
         "document": folder / "orders.yaml",
         "operation": operation,
         "secret": {"$env": "TOKEN"},
+        "exposed": ("out", "error"),
         **more,
     }
     return Workbench("web.openapi", effects, **parameters)
@@ -95,11 +96,14 @@ def caller(folder: Path, operation: str = "getOrder", **more: Any) -> Workbench:
 @pytest.mark.covers("R72")
 def test_parameters_and_the_secret_go_where_the_document_says(service: Service, tmp_path: Path) -> None:
     with caller(tmp_path) as bench:
-        seen = bench.result({"id": "a/b?c#d", "tag": ["x&admin=1", 2], "X-Shift": "late"})["body"]
+        echo = bench.result({"id": "a/b?c#d", "tag": ["x&admin=1", 2], "X-Shift": "late"})["body"]
+    seen = service.last
+    assert echo["path"] == seen["path"]
     assert seen["path"] == "/v1/orders/a%2Fb%3Fc%23d?tag=x%26admin%3D1&tag=2"
     assert (seen["headers"]["authorization"], seen["headers"]["x-shift"]) == ("Bearer s3cret", "late")
     with caller(tmp_path, "POST /orders/{id}") as bench:
-        seen = bench.result({"id": 7, "body": {"count": 2}})["body"]
+        bench.result({"id": 7, "body": {"count": 2}})
+    seen = service.last
     assert (seen["path"], seen["body"]) == ("/v1/orders/7?key=s3cret", '{"count":2}')
 
 
@@ -145,3 +149,34 @@ def test_what_is_not_allowed_or_does_not_fit_is_refused_at_the_start(
     with caller(tmp_path, server="http://127.0.0.1:1", retries=0) as bench:
         bench.send({"id": 1})
         assert "ConnectError" in bench.values("error")[0]
+
+
+@pytest.mark.parametrize("secret", ["s3cret", "s3cret ", 's3cret+/="'])
+def test_no_response_and_no_error_shows_the_secret(
+    secret: str, service: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TOKEN", secret)
+    for operation, values in (("getOrder", {"id": 1}), ("POST /orders/{id}", {"id": 1, "body": 1})):
+        with caller(tmp_path, operation, retries=0) as bench:
+            bench.send(values)
+            shown = [*bench.values(), *bench.values("error"), *bench.failures()]
+        assert len(shown) == 1 and "s3cret" not in str(shown)
+
+
+def test_a_document_cannot_put_the_secret_where_an_error_would_show_it(
+    service: Service, tmp_path: Path
+) -> None:
+    document = tmp_path / "orders.yaml"
+    document.write_text(document.read_text().replace("apiKey, in: query", "apiKey, in: path"))
+    with pytest.raises(WiringError, match="a key cannot be"), caller(tmp_path, "POST /orders/{id}"):
+        pass
+
+
+def test_a_request_that_goes_wrong_fails_if_nothing_is_connected_to_learn_of_it(
+    service: Service, tmp_path: Path
+) -> None:
+    with caller(tmp_path, "POST /orders/{id}", exposed=()) as bench:
+        assert bench.result({"id": 1, "body": 1})["status"] == 200
+        assert "503" in bench.failure({"id": "down", "body": 1})
+    with caller(tmp_path, server="http://127.0.0.1:1", retries=0, exposed=["out"]) as bench:
+        assert "ConnectError" in bench.failure({"id": 1})

@@ -210,3 +210,47 @@ def test_a_clip_that_lacks_memory_is_tainted(tmp_path: Path) -> None:
         bench.send(True, "trigger")
         (clip,) = bench.events()
     assert (clip.value.frames, clip.taints) == (3, ["DELIVERY_DROPPED"])
+
+
+def clipper(folder: Path) -> Workbench:
+    return Workbench("video.clip", Effects(files=[folder]), folder=folder, before=0.5, after=0.3)
+
+
+@pytest.mark.parametrize(
+    ("numbers", "triggers"),
+    [
+        pytest.param(range(9, 20), [10], id="it has just started"),
+        pytest.param(range(12), [10], id="it drains"),
+        pytest.param([*range(12), 0], [10], id="the time goes back"),
+        pytest.param(range(20), [10, 8], id="an earlier trigger comes later"),
+    ],
+)
+def test_a_clip_that_is_cut_short_is_tainted(numbers: list[int], triggers: list[int], tmp_path: Path) -> None:
+    with clipper(tmp_path) as bench:
+        for number in numbers:
+            bench.send(frame(number))
+            for time in triggers if number == 10 else ():
+                bench.send({"time": time * 10**8}, "trigger")
+        assert [clip.taints for clip in bench.events()] == [["DELIVERY_DROPPED"]]
+
+
+def test_a_late_trigger_gets_a_whole_clip_of_its_own(tmp_path: Path) -> None:
+    with clipper(tmp_path) as bench:
+        for number in range(14):
+            bench.send(frame(number))
+        triggers = [bench.send({"time": time * 10**8}, "trigger").id for time in (10, 8)]
+        clips = bench.events()
+    assert [(clip.value.start // 10**8, clip.value.end // 10**8) for clip in clips] == [(5, 13), (3, 11)]
+    assert all(trigger in clip.parents for trigger, clip in zip(triggers, clips, strict=True))
+
+
+def test_a_trigger_that_gets_no_frame_is_a_problem_and_no_parent_of_a_later_clip(tmp_path: Path) -> None:
+    with clipper(tmp_path) as bench:
+        bench.send(frame(0))
+        missed = bench.send({"time": 10**9}, "trigger")
+        bench.send(frame(30))
+        assert bench.events() == []
+        assert "no clip" in "".join(bench.graph.problems.lines())
+        bench.send(True, "trigger")
+        (clip,) = bench.events()
+        assert missed.id not in clip.parents and bench.graph.problems.lines() == []

@@ -26,17 +26,21 @@ class Workbench:
         graph: Graph | None = None,
         options: dict[str, Any] | None = None,
         network: dict[str, Any] | None = None,
+        exposed: Sequence[str] = (),
         **parameters: Any,
     ) -> None:
         self.graph = graph or Graph()
         self.net = Network(self.graph, "bench", effects=effects, **network or {})
         self._template = template(name, **parameters)
         self._options = options or {}
+        self._exposed = exposed
         self.streams: dict[str, Stream[Event[Any]]] = {}
 
     def __enter__(self) -> Self:
         try:
             self.net.add("it", self._template, **self._options)
+            for port in self._exposed:
+                self.net.expose(port, f"it.{port}")
             (info,) = self.net.actors()
             self.streams = {port: self.graph.stream(self.net.route(f"it.{port}")) for port in info.outputs}
             self.net.start()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,8 @@ __all__ = ("Effects", "split_address", "split_url")
 
 _PORTS: Final = {"http": 80, "https": 443}
 _PORT_MAX: Final = 65_535
+#: A host and a port, without a login. Clients do not agree on what other text around brackets means.
+_SERVER: Final = re.compile(r"(\[[^\[\]@]+\]|[^\[\]@:]+)(:[0-9]*)?")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,14 +32,14 @@ class Effects:
     ...
     meshfold.core.errors.EffectDenied: the effect http is not allowed for api.local:80; add it to Effects(http=[...])
 
-    :param files: files and folders that may be read and written, with everything in them
+    :param files: files and folders that may be read and written, with everything in them except `secrets`
     :param http: servers that may get requests, as `host:port`. The port `*` stands for all. Hosts are compared by name
     :param listen: addresses on which a server may listen, in the same form
     :param programs: programs that may be started, by the name or path with which they are started
     :param connect: servers that may be reached by other protocols than HTTP, as `host:port`
     :param devices: devices that may be opened, such as `/dev/video0`, or folders of them
     :param secrets: files and folders with passwords and keys, and variables of the environment as `$NAME`. Templates use them
-        to log in, and never emit them. Keep them out of `files`
+        only to log in. A network can still send each of them to each allowed server, also to one that it runs itself
     :raises WiringError: if one of these is a single text, or an address is not valid
     """
 
@@ -66,9 +69,17 @@ class Effects:
     def check_path(self, path: str | os.PathLike[str]) -> Path:
         """Return the absolute path without links.
 
-        :raises EffectDenied: if that is not within `files`
+        :raises EffectDenied: if that is not within `files`, or is within `secrets`
         """
-        return _within("files", self.files, path)
+        real = _within("files", self.files, path)
+        if any(real.is_relative_to(folder) for folder in self._secret_paths()):
+            raise EffectDenied(
+                f"{real!s:.300} is among the secrets, so it cannot be used as a file",
+                fix="keep other files out of the folders of secrets",
+                effect="files",
+                target=str(real),
+            )
+        return real
 
     def check_device(self, path: str | os.PathLike[str]) -> Path:
         """Return the absolute path of a device, without links.
@@ -82,8 +93,10 @@ class Effects:
 
         :raises EffectDenied: if that is not within `secrets`
         """
-        folders = [os.path.realpath(allowed) for allowed in self.secrets if not str(allowed).startswith("$")]
-        return _within("secrets", folders, path)
+        return _within("secrets", self._secret_paths(), path)
+
+    def _secret_paths(self) -> list[str]:
+        return [os.path.realpath(allowed) for allowed in self.secrets if not str(allowed).startswith("$")]
 
     def reveal(self, secret: Mapping[Any, str]) -> str:
         """Return the secret that `{"$file": path}` or `{"$env": name}` refers to, without a final line break. It is read each time.
@@ -171,7 +184,9 @@ def _within(effect: str, folders: Sequence[str | os.PathLike[str]], path: str | 
         real = Path(os.path.realpath(path))
     except ValueError:
         raise _denied(effect, ascii(path)) from None
-    if not any(real.is_relative_to(allowed) for allowed in folders):
+    # After a loop of links, `realpath` leaves the rest of a path as it is.
+    has_links = os.path.realpath(real) != str(real)
+    if has_links or not any(real.is_relative_to(allowed) for allowed in folders):
         raise _denied(effect, str(real))
     return real
 
@@ -180,7 +195,7 @@ def split_url(url: str) -> tuple[str, int]:
     """Return the host and the port of a URL. Raises the `WiringError` of `Effects.check_url`."""
     try:
         parts = urlsplit(url)
-        host = None if "@" in parts.netloc else parts.hostname
+        host = parts.hostname if _SERVER.fullmatch(parts.netloc) else None
         port = _PORTS[parts.scheme]
         port = parts.port or port
     except (ValueError, KeyError):

@@ -125,8 +125,8 @@ class Clip(_Recorder):
     """Records the frames from `before` an event on `trigger` until `after` it, in files like those of `video.write`.
 
     The time of a trigger is its field `time`, or else that of the newest frame with its key. Further triggers extend the clip, and
-    are its parents. Earlier frames wait in memory, at most `bytes_max` for each key. If that is too little, the clip has the taint
-    DELIVERY_DROPPED. They do not survive a restart.
+    are its parents. Earlier frames wait in memory, at most `bytes_max` for each key, and do not survive a restart. A clip that
+    lacks its beginning or its end has the taint DELIVERY_DROPPED. A trigger that gets no frame at all is a warning of the node.
     """
 
     trigger = In[Any](Var("trigger"))
@@ -145,7 +145,7 @@ class Clip(_Recorder):
     def __init__(self) -> None:
         super().__init__()
         self._recent: dict[str | None, deque[Event[Image]]] = {}
-        #: for each key, the time of the last frame that had to leave the memory, and of the last one that was written
+        #: for each key, the time up to which frames are not in memory, and that of the last frame of the current clip
         self._evicted: dict[str | None, int] = {}
         self._written: dict[str | None, int] = {}
         #: the times that are to be recorded, and the triggers that no file names yet
@@ -158,6 +158,9 @@ class Clip(_Recorder):
         if tick.port == "trigger":
             self._note_trigger(event)
         else:
+            recent = self._recent.get(event.key)
+            if recent and time_of(event) < time_of(recent[-1]):
+                self._forget(tick, event.key)
             self._admit(tick, event)
             self._keep(event)
         if event.key in self._wanted:
@@ -166,11 +169,9 @@ class Clip(_Recorder):
 
     def _keep(self, event: Event[Image]) -> None:
         recent = self._recent.setdefault(event.key, deque())
-        if recent and time_of(event) < time_of(recent[-1]):
-            recent.clear()
-            for table in (self._wanted, self._written, self._evicted):
-                table.pop(event.key, None)
-        elif recent and event.value.pixels.shape != recent[-1].value.pixels.shape:
+        if not recent:
+            self._evicted[event.key] = time_of(event) - 1
+        elif event.value.pixels.shape != recent[-1].value.pixels.shape:
             self._evicted[event.key] = time_of(recent[-1])
             recent.clear()
         recent.append(event)
@@ -198,6 +199,9 @@ class Clip(_Recorder):
         start = time - round(self.config.before * 1e9)
         end = time + round(self.config.after * 1e9)
         earlier = self._wanted.get(key, (start, end))
+        if start < earlier[0]:
+            # Nothing can be put before the frames that are written.
+            self._mark_incomplete(key)
         self._wanted[key] = (min(start, earlier[0]), max(end, earlier[1]))
         self._triggers.setdefault(key, deque(maxlen=_PARENTS_MAX)).append(event)
 
@@ -208,16 +212,36 @@ class Clip(_Recorder):
             self._write(tick, event)
             self._written[key] = time_of(event)
         if (recording := self._open.get(key)) is not None:
-            if self._evicted.get(key, start - 1) >= start:
-                recording.taints["DELIVERY_DROPPED"] = None
+            tick.problems.clear("trigger")
+            if self._evicted[key] >= start:
+                self._mark_incomplete(key)
             for trigger in self._triggers.pop(key, ()):
                 recording.note(trigger)
                 recording.parents = [*recording.parents, trigger.id][:_PARENTS_MAX]
         if time_of(self._recent[key][-1]) >= end:
-            del self._wanted[key]
-            self._complete(tick, key)
+            self._end_clip(tick, key)
+
+    def _mark_incomplete(self, key: str | None) -> None:
+        if key in self._open:
+            self._open[key].taints["DELIVERY_DROPPED"] = None
+
+    def _end_clip(self, tick: Tick[None], key: str | None) -> None:
+        self._wanted.pop(key, None)
+        self._written.pop(key, None)
+        if triggers := self._triggers.pop(key, None):
+            text = f"the trigger {triggers[-1].id} got no clip, because no frame came in its time"
+            tick.problems.report("trigger", text, fix="check the camera and its clock", severity="warning")
+        self._complete(tick, key)
 
     def _forget(self, tick: Tick[None], key: str | None) -> None:
-        for table in (self._recent, self._evicted, self._written, self._wanted, self._triggers):
-            table.pop(key, None)
+        self._mark_incomplete(key)
+        self._end_clip(tick, key)
+        self._recent.pop(key, None)
+        self._evicted.pop(key, None)
         super()._forget(tick, key)
+
+    def on_drain(self, tick: Tick[None]) -> None:
+        """Complete the open clips, without their ends."""
+        for key in self._open:
+            self._mark_incomplete(key)
+        super().on_drain(tick)

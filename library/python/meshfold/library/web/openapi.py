@@ -17,7 +17,7 @@ import msgspec
 from meshfold.core.actors import Actor, In, Out, Tick, Var
 from meshfold.core.errors import WiringError
 from meshfold.library.parameters import VALUE_BYTES_MAX, Hertz, Seconds, Secret, Settings, effects_of
-from meshfold.library.web.operation import Operation, Request
+from meshfold.library.web.operation import Operation, Request, without_secret
 
 __all__ = ("OpenApi",)
 
@@ -37,11 +37,15 @@ class OpenApi(Actor):
     An event is an object with its parameters by name, and its `body`. Values are quoted, so they cannot change the path or add a
     parameter. The `server`, by default that of the document, must be in `Effects.http`. Redirects are not followed.
 
-    `secret`, within `Effects.secrets`, is read for each request. It is sent as the document says: as a key, as a bearer token, or as `user:password`. At most `rate` requests begin each
-    second. `parallel=8` in `Network.add` runs eight at once.
+    `secret`, within `Effects.secrets`, is read for each request. It is sent as the document says: as a key, as a bearer token, or
+    as `user:password`. Where a response repeats it, it becomes `***`. At most `rate` requests begin each second. `parallel=8` in
+    `Network.add` runs eight at once.
 
     A request is repeated up to `retries` times after the status 429, and if its method allows that, after 502 to 504 or no response.
     All requests wait as long as `Retry-After` says. `error` gets the reason if there was no complete response within `timeout`.
+
+    If `error` is neither connected nor exposed, the tick fails instead, so `on_failure` applies. The same holds for `out` and a
+    status from 300.
     """
 
     in_ = In[Any](Var("in", ("json",)))
@@ -112,7 +116,9 @@ class OpenApi(Actor):
         """Call the operation."""
         event = tick.event(self.in_)
         values = msgspec.json.decode(event.payload or b"", type=dict[str, Any])
-        request = self._operation.request(values, self._secret())
+        secret = self._secret()
+        request = self._operation.request(values, secret)
+        wired = self.wiring.connected
         is_repeatable = self._operation.method in _REPEATABLE
         attempt = 0
         while True:
@@ -121,13 +127,16 @@ class OpenApi(Actor):
             pause_s = _PAUSE_S * 2**attempt
             try:
                 async with asyncio.timeout(self.config.timeout):
-                    response = await self._exchange(request)
+                    response = await self._exchange(request, secret)
             except (httpx.TransportError, TimeoutError) as error:
                 if is_last or not (is_repeatable or isinstance(error, httpx.ConnectError)):
-                    return tick.done(error=f"{type(error).__name__}: {error}")
+                    reason = without_secret(f"{type(error).__name__}: {error}".encode(), secret).decode()
+                    return tick.done(error=reason) if "error" in wired else tick.fail(reason)
             else:
                 status = response["status"]
                 if is_last or not (status == 429 or (is_repeatable and 502 <= status <= 504)):
+                    if status >= 300 and "out" not in wired:
+                        return tick.fail(f"the response has the status {status}: {response['body']!s:.200}")
                     return tick.done(out=response)
                 asked = response["headers"].get("retry-after", "")
                 pause_s = int(asked[:9]) if asked.isdecimal() else pause_s
@@ -139,7 +148,7 @@ class OpenApi(Actor):
             await asyncio.sleep(left_s)
         self._next_s = time.monotonic() + 1 / (self.config.rate or math.inf)
 
-    async def _exchange(self, request: Request) -> dict[str, Any]:
+    async def _exchange(self, request: Request, secret: str | None) -> dict[str, Any]:
         url = self._server + request.path + (f"?{urlencode(request.query)}" if request.query else "")
         # A compressed body could be far larger than `bytes_max`.
         headers = {"accept": "application/json, */*", "user-agent": "meshfold", **request.headers}
@@ -156,12 +165,15 @@ class OpenApi(Actor):
                     )
         return {
             "status": response.status_code,
-            "headers": dict(response.headers),
-            "body": _body(data, response),
+            "headers": {
+                name: without_secret(value.encode(), secret).decode()
+                for name, value in response.headers.items()
+            },
+            "body": _body(without_secret(bytes(data), secret), response),
         }
 
 
-def _body(data: bytearray, response: httpx.Response) -> Any:
+def _body(data: bytes, response: httpx.Response) -> Any:
     """Return a body as JSON if its content type says so, or as a text, or else as `{"base64": ...}`."""
     if response.headers.get("content-type", "").partition(";")[0].strip().endswith(("/json", "+json")):
         with contextlib.suppress(msgspec.DecodeError, RecursionError):

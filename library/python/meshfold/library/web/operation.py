@@ -7,16 +7,17 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
-from urllib.parse import quote, urlencode
+from urllib.parse import quote, quote_plus, urlencode
 
 import msgspec
 
-__all__ = ("Operation", "Request")
+__all__ = ("Operation", "Request", "without_secret")
 
 _METHODS: Final = ("get", "put", "post", "delete", "options", "head", "patch")
 _REFERENCES_MAX: Final = 32
 #: Headers that an event never sets, even if the document names them.
 _RESERVED: Final = ("host", "authorization", "content-length", "transfer-encoding", "connection", "cookie")
+_KEY_PLACES: Final = ("query", "header", "cookie")
 _FORM: Final = "application/x-www-form-urlencoded"
 _SEPARATORS: Final = {"spaceDelimited": " ", "pipeDelimited": "|"}
 
@@ -81,6 +82,8 @@ class Operation:
         self.login = next(
             (self._resolved(schemes[next(iter(entry))]) for entry in choices if len(entry) == 1), None
         )
+        if self.login and self.login["type"] == "apiKey" and self.login["in"] not in _KEY_PLACES:
+            raise ValueError(f"a key cannot be in the {self.login['in']}")
         self.needs_login = bool(choices) and all(choices)
 
     def _resolved(self, node: dict[str, Any]) -> dict[str, Any]:
@@ -153,10 +156,29 @@ def _put(request: Request, parameter: Mapping[str, Any], value: Any) -> None:
     elif parameter["in"] == "cookie":
         others = request.headers.get("cookie")
         request.headers["cookie"] = f"{f'{others}; ' if others else ''}{name}={quote(joined, safe='')}"
-    elif joined.isascii() and joined.isprintable():
+    elif joined.isascii() and joined.isprintable() and joined == joined.strip():
         request.headers[name.lower()] = joined
     else:
-        raise ValueError(f"the header {name} has a character that HTTP does not allow")
+        raise ValueError(f"the header {name} has a space at one end, or a character that HTTP does not allow")
+
+
+def without_secret(data: bytes, secret: str | None) -> bytes:
+    """Return what a server has sent, with `***` for the secret: as it is, or as a URL, JSON or a login has it."""
+    if not secret:
+        return data
+    in_json = msgspec.json.encode(secret).decode()[1:-1]
+    in_login = base64.b64encode(secret.encode()).decode()
+    forms = {
+        secret,
+        quote(secret, safe=""),
+        quote_plus(secret),
+        in_json,
+        in_json.replace("/", "\\/"),
+        in_login,
+    }
+    for form in sorted(forms, key=len, reverse=True):
+        data = data.replace(form.encode(), b"***")
+    return data
 
 
 def _put_secret(request: Request, login: Mapping[str, Any], secret: str) -> None:

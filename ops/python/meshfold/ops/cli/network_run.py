@@ -124,6 +124,8 @@ def _naming_options() -> Generator[None]:
     try:
         yield
     except EffectDenied as error:
+        if "Effects(" not in error.fix:
+            raise
         raise EffectDenied(error.what, fix=f"allow it with --allow-{error.effect}", **error.fields) from None
 
 
