@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import Event, Route, Schema, WriteBinding, count, route
-from meshfold.core.errors import Rejected, StoreUnavailable, WiringError
+from meshfold.core.errors import Rejected, StoreUnavailable, TransportTimeout, WiringError
 from meshfold.mesh import LocalMesh, Node
 from meshfold.mesh.connecting.recent_ids import RecentIds
 from meshfold.mesh.connecting.side_routes import quality_route, refused_route
@@ -23,6 +23,7 @@ pytestmark = pytest.mark.simulated
 
 NUMBERS = route("gateway/line/numbers", float, keep="1d")
 COUNTS = route("gateway/line/counts", int, keep="1d")
+SETPOINT = WriteBinding.logical("gateway", "line", "setpoint", schema=Schema.float())
 
 
 class Log:
@@ -56,6 +57,24 @@ class Log:
 
     async def close(self) -> None:
         pass
+
+
+class Freezer(Log):
+    """A device that takes setpoints, each in `takes_s`."""
+
+    def __init__(self, takes_s: float = 0.0) -> None:
+        super().__init__()
+        self.takes_s = takes_s
+        self.written: list[tuple[str, float]] = []
+
+    async def write(self, key: str, value: float) -> float:
+        self.written.append((key, value))
+        await asyncio.sleep(self.takes_s)
+        return value
+
+    async def app(self, node: Node, stop: asyncio.Event) -> None:
+        node.source("freezer", self, into=NUMBERS, setpoints=SETPOINT)
+        await stop.wait()
 
 
 class Table:
@@ -225,6 +244,86 @@ async def test_a_setpoint_without_an_answer_ends_the_connection_and_those_behind
         await until(lambda: len(device.opened_at) == 2)
         assert [answer.state for answer in answers] == ["taken", "refused"]
         assert (device.begun, run.counters["setpoints_unknown"]) == ([1.0], 1)
+
+
+@pytest.mark.parametrize(("stalled", "clock"), [("gateway", "+20s"), ("broker", "-20s")])
+async def test_a_setpoint_that_is_held_up_is_not_written_after_its_timeout(
+    simulated_mesh: SimulatedMesh, stalled: str, clock: str
+) -> None:
+    freezer = Freezer()
+    _, panel = await simulated_mesh.start(("gateway", freezer.app), "panel")
+    await simulated_mesh.command("grant issue panel gateway/line/setpoint --action calls")
+    simulated_mesh.set_clock("panel", clock)
+    await simulated_mesh.advance("2s")
+    assert (await panel.request(SETPOINT.request, 1.0, key="a")).state == "acknowledged"
+    with simulated_mesh.pause(stalled), pytest.raises(TransportTimeout):
+        await panel.request(SETPOINT.request, 2.0, key="a", timeout="3s")
+    await simulated_mesh.advance("2s")
+    assert (await panel.request(SETPOINT.request, 3.0, key="a")).state == "acknowledged"
+    assert freezer.written == [("a", 1.0), ("a", 3.0)]
+
+
+async def test_a_setpoint_does_not_wait_for_its_turn_longer_than_its_asker(mesh: LocalMesh) -> None:
+    freezer = Freezer(takes_s=1.8)
+    async with mesh.node("hub"), mesh.node("gateway") as node:
+        await node.source("freezer", freezer, into=NUMBERS, setpoints=SETPOINT).ready(30)
+        first = node.request(SETPOINT.request, 1.0, key="a")
+        await node.request(SETPOINT.request, 2.0, key="a", timeout="1.5s")
+        await first
+        await node.request(SETPOINT.request, 3.0, key="a")
+    assert freezer.written == [("a", 1.0), ("a", 3.0)]
+
+
+async def test_a_command_sends_a_setpoint_to_the_address_of_its_binding(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    freezer = Freezer()
+    await simulated_mesh.start(("gateway", freezer.app))
+    await simulated_mesh.command("grant issue operator gateway/line/setpoint --action calls")
+    sent = await simulated_mesh.command("route publish gateway/line/setpoint 8 --key defrost")
+    assert "acknowledged" in sent.out and freezer.written == [("defrost", 8.0)]
+
+
+@pytest.mark.parametrize(
+    ("order", "rows"), [("skip gateway table --to now", [1, 3]), ("rewind gateway table", [1, 1, 2, 3])]
+)
+async def test_an_order_holds_if_a_sink_restarts_before_its_next_write(
+    simulated_mesh: SimulatedMesh, order: str, rows: list[float]
+) -> None:
+    class Failing(Table):
+        fails = False
+
+        async def write(self, events: Sequence[Event[float]], position: bytes) -> None:
+            if self.fails:
+                raise ConnectionResetError
+            await super().write(events, position)
+
+    results = route("gateway/line/results", float, keep="1d")
+    table = Failing()
+    node = await simulated_mesh.start("gateway")
+    run = node.sink("table", table, of=results)
+    await node.publish(results, 1.0)
+    await until(lambda: table.rows)
+    backup = list(table.rows), table.position
+    await run.close()
+    await node.publish(results, 2.0)
+    await simulated_mesh.advance("1s")
+    await simulated_mesh.command(f"reader {order} --yes")
+    table.fails = True
+    node.sink("table", table, of=results)
+    await simulated_mesh.advance("2s")
+    table.fails = False
+    node = await simulated_mesh.restart("gateway")
+    run = node.sink("table", table, of=results)
+    await node.publish(results, 3.0)
+    await until(lambda: 3.0 in table.rows)
+    assert table.rows == rows
+
+    await run.close()
+    table.rows, table.position = backup
+    node.sink("table", table, of=results)
+    await until(lambda: 3.0 in table.rows)
+    assert table.rows == [1, 2, 3]
 
 
 async def test_the_position_of_the_peer_makes_a_sink_exactly_once(mesh: LocalMesh) -> None:

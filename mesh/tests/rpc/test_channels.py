@@ -44,7 +44,8 @@ async def test_a_request_runs_once_whatever_becomes_of_its_channel(
             return list(ways)
 
         monkeypatch.setattr(panel.transport, "request", broker)
-        assert [await write(), await write()] == [["box"], ["channel"]]
+        # The question for the owner's clock has set up the channel.
+        assert [await write(), await write()] == [["channel"], ["channel"]]
         with monkeypatch.context() as old:
             old.setattr("meshfold.security.channel_table.ROTATE_MS", 0)
             assert await write() == ["box"]
@@ -88,6 +89,8 @@ async def test_a_broker_cannot_deliver_a_write_request_to_another_route(
         shadow.device(lambda value: value)
         for _ in range(earlier):
             await panel.request(LAMP.request, 0.5, timeout=WAIT_S)
+        if not earlier:
+            monkeypatch.setattr("meshfold.security.channel_table.ROTATE_MS", 0)
         subscribe = parts_of(edge).connection.transport.subscribe
         request = parts_of(panel).connection.transport.request
         handlers: list[MessageHandler] = []

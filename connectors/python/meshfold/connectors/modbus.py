@@ -189,7 +189,7 @@ class Modbus:
             return None
 
     async def write(self, key: str, value: Any) -> Any:
-        """Write a tag once, and return the value that is then read from it.
+        """Write a tag once, and return the value that is then read from it. If that read fails, return the confirmed one.
 
         :raises Rejected: if the tag is not writable, cannot have the value, or its unit is silent or refuses
         :raises OSError: if it is not known whether the value was written

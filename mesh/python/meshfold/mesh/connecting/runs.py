@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from meshfold.core import Route
@@ -21,6 +21,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.report import ConnectorRow
 from meshfold.mesh.rpc.election import Election
+from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.routes import DurableRoutes
 
@@ -36,6 +37,7 @@ class ConnectorRuns:
     """The connectors of a node. They end with the scope.
 
     :param share: `Node.share`
+    :param write_servers: those of the request routes that the node shares, by address
     :param election: `Node.election`
     """
 
@@ -46,6 +48,7 @@ class ConnectorRuns:
         scope: Scope,
         routes: DurableRoutes,
         share: Callable[..., Bridge],
+        write_servers: Mapping[str, WriteServer],
         election: Callable[[str], Election],
     ) -> None:
         self._me = me
@@ -53,6 +56,7 @@ class ConnectorRuns:
         self._scope = scope
         self._routes = routes
         self._share = share
+        self._write_servers = write_servers
         self._election = election
         self._runs: dict[str, ConnectorRun] = {}
 
@@ -77,8 +81,12 @@ class ConnectorRuns:
         gate = self._routes.source_gate
         committer = self._routes.committer
         return self._start(
-            SourceRun(self._me, self._scope, committer, gate, self._share, source, options, election)
+            SourceRun(self._me, self._scope, committer, gate, self._serve, source, options, election)
         )
+
+    def _serve(self, scope: Scope, requests: Route[Any]) -> WriteServer:
+        scope.defer(self._share(requests).close)
+        return self._write_servers[requests.address]
 
     def sink(self, sink: Sink, options: SinkOptions) -> Bridge:
         """Start a sink. Raises as `Node.sink`."""

@@ -1,6 +1,6 @@
 """`Setpoints`: passes write requests on to the device of a source.
 
-Invariant: a request is written within `DUE_S` of its arrival, on the connection that was open then, or never.
+Invariant: a request is written within `DUE_S` of its arrival, while its asker waits, on the connection that was open then, or never.
 """
 
 from __future__ import annotations
@@ -16,11 +16,14 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import EncodeError, Rejected
 from meshfold.core.logs import get_logger
 from meshfold.core.ports.connectors import Setup, TakesSetpoints
-from meshfold.mesh.live import Bridge
+from meshfold.mesh.rpc.write_server import WriteServer
 
-__all__ = ("Setpoints",)
+__all__ = ("ServeRequests", "Setpoints")
 
-#: Seconds after its arrival at which a request is given up. That is before its writer stops waiting, by default.
+#: Shares a request route until the scope closes, and returns what takes its requests.
+ServeRequests = Callable[[Scope, Route[Any]], WriteServer]
+
+#: Seconds after its arrival at which a request is given up. It is earlier if its asker stops waiting.
 DUE_S: Final = 3.0
 #: A request that has less time left is not begun.
 BEGIN_S: Final = 1.0
@@ -40,7 +43,7 @@ class Setpoints:
         self,
         graph: Graph,
         scope: Scope,
-        share: Callable[[Route[Any]], Bridge],
+        serve: ServeRequests,
         binding: WriteBinding[Any, Any],
         device: TakesSetpoints,
         tally: Counter[str],
@@ -53,13 +56,14 @@ class Setpoints:
         self._shadow = graph.writes.bind(binding)
         scope.defer(self._shadow.close)
         scope.defer(graph.observe(binding.request, self._on_request, replay_latest=False).close)
-        scope.defer(share(binding.request).close)
+        self._server = serve(scope, binding.request)
 
     def _on_request(self, request: Event[Any]) -> None:
         """Runs in the thread that publishes the request."""
         self._scope.call_soon_threadsafe(partial(self._add, request, self._scope.loop.time() + DUE_S))
 
     def _add(self, request: Event[Any], due_s: float) -> None:
+        due_s = min(due_s, self._scope.loop.time() + self._server.left_s(request))
         if self._waiting is None:
             self._refuse(request, "the device is not connected")
         elif self._waiting.full():
@@ -82,7 +86,7 @@ class Setpoints:
         if request.key is None:
             return self._refuse(request, "it names no tag: pass key=")
         if due_s - self._scope.loop.time() < BEGIN_S:
-            return self._refuse(request, "it has waited too long")
+            return self._refuse(request, "it has waited too long, or its timeout is too short")
         try:
             async with asyncio.timeout_at(due_s):
                 value = await self._device.write(request.key, request.value)

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from meshfold.core import Route, SystemClock
+from meshfold.core import SystemClock
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.ports.connectors import Setup, Source, TakesSetpoints
 from meshfold.mesh.connecting.options import SourceOptions
 from meshfold.mesh.connecting.run import OPEN_S, ConnectorRun
-from meshfold.mesh.connecting.setpoints import Setpoints
+from meshfold.mesh.connecting.setpoints import ServeRequests, Setpoints
 from meshfold.mesh.connecting.side_routes import quality_route, refused_route
 from meshfold.mesh.connecting.source_store import SourceStore
-from meshfold.mesh.live import Bridge
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.rpc.election import Election
 from meshfold.mesh.store.committer import Committer
@@ -34,10 +32,7 @@ NAMED_MAX: Final = 3
 
 
 class SourceRun(ConnectorRun):
-    """See `Node.source`.
-
-    :param share: shares a request route
-    """
+    """See `Node.source`."""
 
     def __init__(
         self,
@@ -45,14 +40,14 @@ class SourceRun(ConnectorRun):
         parent: Scope,
         committer: Committer,
         gate: asyncio.Lock,
-        share: Callable[[Route[Any]], Bridge],
+        serve: ServeRequests,
         source: Source,
         options: SourceOptions,
         election: Election | None,
     ) -> None:
         super().__init__(parent, "source", options.name, me.name, options.route, election)
         self._graph = me.graph
-        self._share = share
+        self._serve = serve
         self._source = source
         self._options = options
         self._store = SourceStore(me.graph, committer, gate, options, self._tally)
@@ -76,7 +71,7 @@ class SourceRun(ConnectorRun):
                 await self._note_gap("the source did not run")
             setpoints = None
             if options.setpoints is not None and isinstance(source, TakesSetpoints):
-                setpoints = Setpoints(self._graph, scope, self._share, options.setpoints, source, self._tally)
+                setpoints = Setpoints(self._graph, scope, self._serve, options.setpoints, source, self._tally)
             while True:
                 setup = Setup(self.name, self._client, self.route, store.position)
                 await self._connection(setup, partial(self._use, setup, setpoints), source.close)

@@ -64,7 +64,8 @@ class RunsConnectors(Everyday):
         :param ahead_max: refuse a reading whose time is further ahead of this node's clock. None: accept all
         :param ids_max: how many ids of readings are remembered, to drop repeats
         :param setpoints: a binding with `acknowledged=True`. Its requests are written to the tag that their key names, within
-            three seconds of their arrival or never. While the device is away they are `refused`
+            three seconds of their arrival and while their asker waits, or never. They are `refused` while the device is away, and
+            if less than a second of that time is left
         :raises WiringError: if an argument is invalid, the name is taken, the route is not durable, or this node is a replica,
             reads the route, or shares it in another way
         :raises GrantDenied: if this node does not own the route and the two beside it
@@ -151,6 +152,7 @@ class RunsConnectors(Everyday):
                 session.handler_scope,
                 session.store.routes,
                 self.share,
+                session.bridges.write_servers,
                 self.election,
             )
             return reporter.connectors

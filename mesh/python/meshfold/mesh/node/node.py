@@ -447,7 +447,8 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
         route, at most once. Requests of this node for one route are accepted in the order of the calls. The owner runs its
         device in a thread, or in its event loop while the device answers within half a millisecond.
 
-        :param timeout: the time in all; the owner waits four fifths of them for the device
+        :param timeout: the time in all; the owner waits four fifths of it for the device. It does not take the request
+            afterwards, also if the clocks differ
         :param node: the owner's name, if several nodes share the route
         :param token: the token of a leadership, if the route is shared with a fence
         :param key: partition key of the event, as `time`, `correlation` and `parents`

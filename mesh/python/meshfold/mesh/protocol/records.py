@@ -171,7 +171,7 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     token: str = ""
     #: a voter's signature that the writer won it
     proof: bytes = b""
-    #: of a request that crosses a link: it is not taken so many seconds after its arrival, nor after this time of the wall clock
+    #: it is not taken so many seconds after its arrival, nor after this time of the owner's wall clock
     within_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] | None = None
     deadline_ms: Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)] | None = None
     #: as in `Query`

@@ -1,4 +1,7 @@
-"""Sends write requests: finds the owner of a request route, asks it, and returns its answer."""
+"""Sends write requests: finds the owner of a request route, asks it, and returns its answer.
+
+Each request has a deadline by the clock of its owner, so it is not taken after its asker has stopped waiting.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +36,7 @@ from meshfold.mesh.protocol.links import SITE_WRITE, SiteWrite, SiteWritten
 from meshfold.mesh.protocol.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES_MAX, Write
 from meshfold.mesh.protocol.writes import WriteOutcome, WriteState
 from meshfold.mesh.rpc.link_runner import LinkRunner
+from meshfold.mesh.rpc.peer_clocks import PeerClocks
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.security import Identity
@@ -117,6 +121,7 @@ class WriteClient:
         self._trust = trust
         self._connection = connection
         self._requester = requester
+        self._clocks = PeerClocks(me.clock, requester)
         self._write_servers = write_servers
         self._seek_owner = seek_owner
         #: the requests that wait for an owner, in their order, by address and name of the owner
@@ -163,7 +168,7 @@ class WriteClient:
             return _read(r, written.outcome, f"{written.owner}@{r.addr.site}")
         server = self._write_servers.get(r.address)
         if server is not None and not server.closed and node in (None, me.identity.name):
-            outcome = server.take(me.identity, write)
+            outcome = server.take(me.identity, _within(write, timeout_s, me.clock.now_ms()))
             return _read(r, outcome if isinstance(outcome, WriteOutcome) else await outcome, me.identity.name)
         written = await self._ask_owner(r, write, timeout_s, node)
         return _read(r, written.outcome, written.owner)
@@ -189,11 +194,6 @@ class WriteClient:
         )
         return await self._requester.ask(runner, SITE_WRITE, request, left_s + 1)
 
-    def _within(self, write: Write, seconds: float) -> Write:
-        return structs.replace(
-            write, within_s=seconds, deadline_ms=self._me.clock.now_ms() + int(1000 * seconds)
-        )
-
     async def pass_on(self, address: Address, request: SiteWrite, timeout_s: float) -> SiteWritten:
         """Make a request for another site. The owner does not take it after the time. Raises as `request`."""
         write = Write(
@@ -208,7 +208,7 @@ class WriteClient:
             parents=request.parents,
         )
         route = Route(address, Schema.bytes())
-        return await self._ask_owner(route, self._within(write, timeout_s), timeout_s, request.node)
+        return await self._ask_owner(route, write, timeout_s, request.node)
 
     async def _ask_owner(
         self, r: Route[Any], write: Write, timeout_s: float, node: str | None
@@ -217,14 +217,14 @@ class WriteClient:
         self._trust.require(Action.WRITE_REQUEST, r)
         self._seek_owner(r.addr)
         owners = self._owners(r, node)
-        if not owners or (r.address, node) in self._waiting or not self._connection.login_current.is_set():
+        is_known = bool(owners) and self._clocks.is_fresh(owners[0])
+        if not is_known or (r.address, node) in self._waiting or not self._connection.login_current.is_set():
             end = self._scope.loop.time() + timeout_s
             owners = await self._wait_for_owners(r, node, end)
             # Finding the owner used some of the time, and new grants may have arrived meanwhile.
             timeout_s = max(0.0, end - self._scope.loop.time())
             grants = [grant.raw for grant in me.grants.values()]
             write = structs.replace(write, wait_s=timeout_s * OWNER_SHARE, grants=grants)
-            write = write if write.within_s is None else self._within(write, timeout_s)
         if len(owners) > 1:
             raise ConfigError(
                 f"{', '.join(sorted(owner.name for owner in owners))} all answer for {r.text}",
@@ -232,7 +232,12 @@ class WriteClient:
                 item=r.text,
             )
         subject = self._connection.subjects.route("w", r.addr)
-        document = await self._requester.send(owners[0], write, subject, timeout_s)
+        write = _within(write, timeout_s, self._clocks.now_ms(owners[0]))
+        try:
+            document = await self._requester.send(owners[0], write, subject, timeout_s)
+        except TransportTimeout:
+            self._clocks.doubt(owners[0])
+            raise
         return SiteWritten(_decode(document, owners[0]), owners[0].name)
 
     async def _wait_for_owners(self, r: Route[Any], node: str | None, end: float) -> list[Identity]:
@@ -248,13 +253,23 @@ class WriteClient:
             raise _no_owner(r, node) from None
 
     async def _search(self, r: Route[Any], node: str | None) -> None:
-        """Look for the owners while requests wait for them."""
+        """Look for the owners, and read the clock of a single one, while requests wait for them."""
         waiting = self._waiting[r.address, node]
         await self._connection.wait_for_login()
         while waiting:
             owners = self._owners(r, node)
+            refusal = None
+            try:
+                if len(owners) == 1 and not self._clocks.is_fresh(owners[0]):
+                    await self._clocks.read(owners[0])
+            except TransportTimeout:
+                owners = []
+            except MeshfoldError as error:
+                refusal = error
             for waiter in waiting:
-                if owners and not waiter.done():
+                if refusal is not None and not waiter.done():
+                    waiter.set_exception(refusal)
+                elif owners and not waiter.done():
                     waiter.set_result(owners)
             waiting[:] = [waiter for waiter in waiting if not waiter.done()]
             # Until these requests have been sent, new ones queue up behind them.
@@ -271,6 +286,11 @@ class WriteClient:
             if (owner := directory.lookup(tag)) is not None and node in (None, owner.name)
             if book.probe(tag, Action.OWN, r.addr).allowed
         ]
+
+
+def _within(write: Write, seconds: float, owner_now_ms: int) -> Write:
+    seconds = min(seconds, TIMEOUT_S_MAX)
+    return structs.replace(write, within_s=seconds, deadline_ms=owner_now_ms + int(1000 * seconds))
 
 
 def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:

@@ -7,14 +7,15 @@ A request is published in a thread, because the device may block. Handing it ove
 after many quick requests they are published in the event loop, until they become slow.
 
 Invariants: sender, grant, budget and fence are checked for every request; requests of one writer are accepted in the order
-in which they were sent; a refused request changes nothing.
+in which they were sent; a refused request changes nothing; none is accepted after its deadline.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
+import math
+from collections import Counter, OrderedDict
 from collections.abc import Generator
 from functools import partial
 from time import perf_counter
@@ -52,6 +53,8 @@ __all__ = ("WriteServer",)
 #: Requests of one route that a node works on at once: of all writers, and of one. Further ones are refused, counted as `limit`.
 WRITES_MAX: Final = 256
 WRITES_EACH_MAX: Final = 64
+#: The newest requests whose end is remembered, for `left_s`.
+ENDS_MAX: Final = 1024
 #: The longest wait for the device. The answer must leave before the server stops to let it through.
 WAIT_S_MAX: Final = RESPONSE_S - 10.0
 #: Requests are published in the event loop while the score of the route is at least `QUICK_MIN`. A request that takes less than
@@ -97,6 +100,9 @@ class WriteServer:
         self._refused: Counter[str] = Counter()
         self._publishing = asyncio.Lock()
         self._quick = 0
+        #: when the wait for the device ends, by the monotonic clock: of the request that is being published, and by event id
+        self._publishing_end_ms = math.inf
+        self._ends_ms: OrderedDict[str, float] = OrderedDict()
         self._device = DeviceReplies(me.graph, route, scope)
         self.closed = False
 
@@ -104,6 +110,12 @@ class WriteServer:
     def counters(self) -> dict[str, Any]:
         """`taken`, and `refused` by error code."""
         return {"taken": self._taken, "refused": dict(self._refused)}
+
+    def left_s(self, request: Event[Any]) -> float:
+        """Return for how long the asker of a new request still waits for the device. Infinite if it was published directly."""
+        # In this order, because a thread may finish publishing in between.
+        publishing_end_ms = self._publishing_end_ms
+        return (self._ends_ms.get(request.id, publishing_end_ms) - self._me.clock.mono_ms()) / 1000
 
     async def start(self, scope: Scope) -> None:
         """Take the requests of other nodes until the scope closes. The broker has confirmed the subscription on return.
@@ -206,13 +218,17 @@ class WriteServer:
             return self._publish(write)
 
     def _publish(self, write: Write) -> Event[Any]:
-        if write.deadline_ms is not None and self._me.clock.now_ms() >= write.deadline_ms:
+        clock = self._me.clock
+        now_mono_ms = clock.mono_ms()
+        left_ms = math.inf if write.deadline_ms is None else write.deadline_ms - clock.now_ms()
+        if left_ms <= 0:
             what = f"the request for {self._route.text} has come after its deadline, and was not taken"
             raise TransportTimeout(what, subject=self._route.text, may_have_run=False)
+        self._publishing_end_ms = now_mono_ms + min(left_ms, 1000 * write.wait_s)
         begun_s = perf_counter()
         try:
             value = self._converters.find(write.schema, write.description)(write.value)
-            return self._graph.try_publish(
+            event = self._graph.try_publish(
                 self._route,
                 self._route.schema.decode(value),
                 time=write.time,
@@ -220,7 +236,12 @@ class WriteServer:
                 correlation=write.correlation,
                 parents=write.parents,
             )
+            self._ends_ms[event.id] = self._publishing_end_ms
+            if len(self._ends_ms) > ENDS_MAX:
+                self._ends_ms.popitem(last=False)
+            return event
         finally:
+            self._publishing_end_ms = math.inf
             took_s = perf_counter() - begun_s
             if took_s < QUICK_S:
                 self._quick = min(self._quick + 1, 2 * QUICK_MIN)

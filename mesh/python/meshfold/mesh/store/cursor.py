@@ -71,6 +71,8 @@ class _SavedPlace(msgspec.Struct, array_like=True):
     obeyed: str = ""
     #: the ids of events that become dead letters when they are read
     skipped: list[str] = []
+    #: see `Cursor.overruled`
+    overruled: list[bytes] = []
 
 
 class Cursor:
@@ -104,6 +106,8 @@ class Cursor:
         #: the position that stays, because an event will never be finished
         self._frozen: Position | None = None
         self._redrives: deque[ReaderLetter] = deque()
+        #: the digests of positions that the peer of a sink may still have, although an order has moved the reader since
+        self.overruled: list[bytes] = []
         #: set when there is something to save
         self.changed = asyncio.Event()
         self._follower: Follower | None = None
@@ -128,7 +132,7 @@ class Cursor:
         """Load what was saved. Raises as `LocalStore`.
 
         :param unsaved: a newer note with the position than that on the disk
-        :param start: a position that replaces the saved one
+        :param start: a position that replaces the saved one, unless an order has overruled it
         """
         if self.options.name is not None:
             saved = await self._store.note(self.key)
@@ -137,7 +141,9 @@ class Cursor:
             if note := unsaved or saved:
                 self._begun = msgspec.msgpack.decode(note, type=_SavedPlace)
                 self._seeking = None
-            if start is not None:
+            if start is not None and start.digest() in self._begun.overruled:
+                self.overruled = self._begun.overruled
+            elif start is not None:
                 self._begun = _SavedPlace(start, True, self._begun.obeyed, self._begun.skipped)
             await self.letters.load(self._store)
             await self.guard.load()
@@ -347,7 +353,7 @@ class Cursor:
             return {}
         is_over = final and self.progress.is_idle and self._frozen is None
         exact = (is_over or self.options.contract == "effectively_once") and not self.redelivers
-        place = _SavedPlace(self.position(), exact, self._begun.obeyed, self._begun.skipped)
+        place = _SavedPlace(self.position(), exact, self._begun.obeyed, self._begun.skipped, self.overruled)
         return {self.key: msgspec.msgpack.encode(place)} | self.letters.notes()
 
     def committed(self, notes: dict[str, bytes]) -> None:

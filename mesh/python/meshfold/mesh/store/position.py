@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from bisect import bisect_right
 from collections.abc import Sequence
 from operator import itemgetter
@@ -223,6 +224,10 @@ class Position(msgspec.Struct, array_like=True):
     def encode(self) -> bytes:
         """Return the position as bytes."""
         return msgspec.msgpack.encode(self)
+
+    def digest(self) -> bytes:
+        """Return a few bytes that tell it from other positions."""
+        return hashlib.sha256(self.encode()).digest()[:16]
 
     @classmethod
     def decode(cls, data: bytes) -> Position:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 import sys
 import time
@@ -361,6 +362,9 @@ def publish(
             "--schema", help=f"{', '.join(SCHEMAS)}; default: the route's, or what the first value is"
         ),
     ] = None,
+    key: Annotated[
+        str | None, typer.Option("--key", help="the key of each value, such as the tag of a setpoint")
+    ] = None,
 ) -> None:
     """Publish values on a route that this login owns, or ask the owner of a request route to write them.
 
@@ -384,17 +388,17 @@ def publish(
             async for where, text in _texts(value):
                 item = _value(text, where)
                 if r is None:
-                    r = await _outgoing(node, address, schema, item)
-                    if address.variant != "request":
+                    r = await _outgoing(node, route, schema, item)
+                    if r.addr.variant != "request":
                         stack.push_async_callback((await node.share(r).ready()).close)
                 try:
-                    rows.append(await _put(node, r, item))
+                    rows.append(await _put(node, r, item, key))
                 except EncodeError as error:
                     raise EncodeError(f"{where}: {error.what}", fix=error.fix, route=address.short) from None
                 if not call.as_json:
                     sys.stdout.write(" ".join(rows[-1].values()) + "\n")
                     sys.stdout.flush()
-        writes = rows if address.variant == "request" else None
+        writes = rows if (address if r is None else r.addr).variant == "request" else None
         return _Published(address.short, [row["event"] for row in rows], writes)
 
     published = call.run(work, publishing=True)
@@ -403,11 +407,11 @@ def publish(
     raise typer.Exit(exit_code((), holds=applied))
 
 
-async def _put(node: Node, r: Route[Any], item: Any) -> dict[str, str]:
+async def _put(node: Node, r: Route[Any], item: Any, key: str | None) -> dict[str, str]:
     """Publish `item`, or send it to the owner of a request route. Return what the command prints about it."""
     if r.addr.variant != "request":
-        return {"event": (await node.graph.apublish(r, item)).id}
-    answer = await node.request(r, item)
+        return {"event": (await node.graph.apublish(r, item, key=key)).id}
+    answer = await node.request(r, item, key=key)
     said = {"event": answer.write, "state": answer.state, "owner": answer.owner}
     return said | ({"value": json.dumps(answer.value, default=str)} if answer.value is not None else {})
 
@@ -440,8 +444,16 @@ def _value(text: str, where: str) -> Any:
         ) from None
 
 
-async def _outgoing(node: Node, address: Address, schema: str | None, first: Any) -> Route[Any]:
-    """Return the route from the catalog. A new route gets the given schema, or that of the first value."""
+def _requests_of(address: Address) -> Address:
+    return dataclasses.replace(address, plane="write", variant="request")
+
+
+async def _outgoing(node: Node, text: str, schema: str | None, first: Any) -> Route[Any]:
+    """Return the route from the catalog, or the requests of a binding with this short address.
+
+    A new route gets the given schema, or that of the first value.
+    """
+    address = Address.parse(text)
     if address.variant != "request" and await stored_if_known(node, address.text):
         raise ConfigError(
             f"{address.short} is durable, and this command does not store events",
@@ -449,5 +461,7 @@ async def _outgoing(node: Node, address: Address, schema: str | None, first: Any
             item=address.short,
         )
     if known := (await catalog_of(node, address)).routes:
+        return known[0].as_route()
+    if "/" in text and (known := (await catalog_of(node, _requests_of(address))).routes):
         return known[0].as_route()
     return Route(address, Schema.of(SCHEMAS[schema] if schema else type(first)), "sealed")
