@@ -85,6 +85,15 @@ def test_tags_are_not_read_from_the_folder_of_secrets(tmp_path: Path) -> None:
     assert not plan_of(tmp_path, EXAMPLE + source % "tags.csv", devices=["/dev/ttyS0"]).errors
 
 
+def test_two_sources_cannot_have_one_address_for_setpoints(tmp_path: Path) -> None:
+    source = (
+        '[sources.%s]\nuse = "modbus"\ninto = "weights"\nsetpoints = "gateway/line-7/setpoint"\n'
+        'config = { url = "tcp://127.0.0.1", tags = [{ key = "on", coil = 0 }] }\n'
+    )
+    (error,) = plan_of(tmp_path, EXAMPLE + source % "first" + source % "second").errors
+    assert "sources.second: the source first takes the setpoints" in str(error)
+
+
 class Counter:
     """A source of another package. It counts without a pause; each number is a second of event time."""
 

@@ -143,8 +143,19 @@ class Plan:
             options["setpoints"] = WriteBinding.logical(
                 *path_parts([address]), schema=route.schema, acknowledged=True
             )
+            self._require_free(options["setpoints"], address)
         (SourceOptions if kind == "source" else SinkOptions).of(name, connector, route, **options)
         self.connectors[name] = Planned(kind, connector, route, options, (entry, route, digests))
+
+    def _require_free(self, binding: WriteBinding[Any, Any], address: str) -> None:
+        for name, planned in self.connectors.items():
+            other = planned.options.get("setpoints")
+            if other is not None and other.request.address == binding.request.address:
+                raise WiringError(
+                    f"the source {name} takes the setpoints of {address} already",
+                    fix="give each source an address of its own",
+                    item="setpoints",
+                )
 
     def _without_routes(self, network: NetworkSpec) -> NetworkSpec:
         """Take the connections with routes out. Their ports get the types of the routes, and are exposed."""
