@@ -168,7 +168,7 @@ mod tests {
     }
 
     fn key(number: u64) -> Key {
-        Some(format!("key {}", number % 12).into())
+        (!number.is_multiple_of(12)).then(|| format!("key {}", number % 12).into())
     }
 
     fn change(table: &mut Keyed<u64>, random: u64) {
