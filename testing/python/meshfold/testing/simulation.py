@@ -168,6 +168,8 @@ class Simulation:
                     sleeper.end()
             self._run_a_moment()
             scheduler.now_ns += nanoseconds(END_JUMP_S)
+        # The last tasks may have left a cleanup to a thread.
+        self._run_a_moment()
         scheduler.ends_sleepers = True
         for _ in rounds:
             if not scheduler.sleepers:
