@@ -68,3 +68,9 @@ def test_a_run_ends_at_a_gap_a_repeat_another_schema_and_any_changed_byte() -> N
         changed = bytearray(frames[1])
         changed[place] ^= 1
         assert backlog.open([frames[0], bytes(changed), *frames[2:]]) == [b"2"], place
+
+
+def test_a_run_ends_when_its_frames_have_inflated_to_a_megabyte() -> None:
+    backlog = Backlog()
+    frames = linked(backlog.mesh, backlog.first, range(2, 12), payload=bytes(400_000), compress=True)
+    assert len(backlog.open(frames)) == 3

@@ -14,14 +14,17 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from meshfold._native import SectionKey
+from meshfold.security.compress import unpack
 from meshfold.security.frame import HEADER_BYTES, SIGNATURE_BYTES, Flags
 
-__all__ = ("LINKED_BYTES_MAX", "LINK_BYTES", "LinkedFrame", "follow_links", "link_to")
+__all__ = ("LINKED_BYTES_MAX", "LINK_BYTES", "LinkedFrame", "follow_links", "inflate", "link_to")
 
 #: 128 bits resist second preimages. A collision would only let a sender vouch for two of its own frames.
 LINK_BYTES: Final = 16
 #: A larger frame is not linked to, because its signature is a small part of its cost.
 LINKED_BYTES_MAX: Final = 4096
+#: A run ends when it has this size after decompression. A small frame can inflate to megabytes.
+INFLATED_BYTES: Final = 1024 * 1024
 _FLAGS: Final = Flags.ENC | Flags.SIG | Flags.LINKED
 _COMPRESSED: Final = Flags.ZSTD_META | Flags.ZSTD_PAYLOAD
 #: The fields of a header that a run has in common: version, suite and kind; route, sender and incarnation; generation; schema and key.
@@ -81,3 +84,17 @@ def follow_links(
         linked.append(LinkedFrame(flags, n_events, hlc, meta[LINK_BYTES:], payload))
         previous = frame
     return linked
+
+
+def inflate(frames: Iterable[LinkedFrame]) -> list[LinkedFrame]:
+    """Return the first frames with their sections decompressed, until they have `INFLATED_BYTES`. Raises as `unpack`."""
+    inflated: list[LinkedFrame] = []
+    size_bytes = 0
+    for frame in frames:
+        meta = unpack(frame.meta) if frame.flags & Flags.ZSTD_META else frame.meta
+        payload = unpack(frame.payload) if frame.flags & Flags.ZSTD_PAYLOAD else frame.payload
+        inflated.append(frame._replace(meta=meta, payload=payload) if frame.flags & _COMPRESSED else frame)
+        size_bytes += len(meta) + len(payload)
+        if size_bytes >= INFLATED_BYTES:
+            break
+    return inflated

@@ -28,7 +28,7 @@ from meshfold.security.identity import Identity
 from meshfold.security.key_tree import unwrap
 from meshfold.security.keyring import Keyring
 from meshfold.security.keys import NodeKeys, verify, verifying_key
-from meshfold.security.linked_frames import LINK_BYTES, LinkedFrame, follow_links
+from meshfold.security.linked_frames import LINK_BYTES, LinkedFrame, follow_links, inflate
 from meshfold.security.policy_keeper import PolicyKeeper
 from meshfold.security.prediction import FIXED, PREDICTED_BYTES_MAX, Prediction
 from meshfold.security.replay import ReplayGuard
@@ -242,7 +242,7 @@ class Opener(Guarded):
     def open_linked(
         self, address: Address, previous: bytes, frames: Sequence[bytes], sender: Identity
     ) -> list[LinkedFrame]:
-        """Open the stored frames that continue one which `open_stored` has accepted, as far as they are linked. Raises as that."""
+        """Open the stored frames that continue one which `open_stored` has accepted, as far as they are linked and `inflate` goes. Raises as that."""
         header = Header.parse(previous)
         bound = stored_address(address)
         meta, payload = (
@@ -252,15 +252,7 @@ class Opener(Guarded):
         linked = follow_links(previous, frames, meta, payload)
         if linked:
             self.verify_stored(address, frames[len(linked) - 1], sender, "sealed")
-        return [
-            frame._replace(
-                meta=unpack(frame.meta) if frame.flags & Flags.ZSTD_META else frame.meta,
-                payload=unpack(frame.payload) if frame.flags & Flags.ZSTD_PAYLOAD else frame.payload,
-            )
-            if frame.flags & (Flags.ZSTD_META | Flags.ZSTD_PAYLOAD)
-            else frame
-            for frame in linked
-        ]
+        return inflate(linked)
 
     def verify_stored(
         self, address: Address, frame: bytes, sender: Identity, secrecy: str, form: Literal["d", "m"] = "d"
