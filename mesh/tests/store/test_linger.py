@@ -44,3 +44,18 @@ async def test_only_a_busy_route_lingers(
         await asyncio.sleep(pause_s)
     await shared.reached("durable", WAIT_S)
     assert entries_max // 2 < shared.counters["entries"] <= entries_max
+
+
+async def test_a_cut_does_not_save_a_position_ahead_of_delayed_results(simulated_mesh: SimulatedMesh) -> None:
+    tank, office = await simulated_mesh.start("tank", "office")
+    orders = route("office/water/ordered", int, keep="1d")
+    shared = await tank.share(DELAYED, contract="at_least_once").ready(WAIT_S)
+    tank.graph.pipe(orders).map(lambda litres: 2 * litres).into(DELAYED)
+    tank.read(orders, contract="effectively_once", name="doubling")
+    await office.publish(orders, 21, until="durable")
+    await until(lambda: shared.counters["offered"] == 1)
+    await asyncio.sleep(2)
+    simulated_mesh.kill("tank")
+    events = collect(office, DELAYED)
+    await asyncio.sleep(2)
+    assert values(events) == [42]

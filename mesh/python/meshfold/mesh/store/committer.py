@@ -61,6 +61,10 @@ class SharedOutput(Protocol):
         """
         ...
 
+    def hurry(self) -> None:
+        """Let `stage` take the events that linger."""
+        ...
+
     async def wait_until_written(self) -> None:
         """Return when all events that were published before the call are on the disk, or the route is closed."""
         ...
@@ -292,6 +296,10 @@ class Committer:
         """Write the outputs that need no cut, and a cut if one is ready. Return False if something has to wait."""
         cut = self._next_cut()
         others = [output for output in self.outputs if not output.in_cut]
+        if cut is not None and cut.notes:
+            # The inputs of these results will not be read again.
+            for output in others:
+                output.hurry()
         waiting = [output for output in others if not output.stage(output.pending)]
         rows = {output: list(output.staged) for output in others if output.staged}
         if cut is None:

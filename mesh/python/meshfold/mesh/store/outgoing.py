@@ -202,6 +202,10 @@ class DurableShare(Bridge):
             self._committer.wake()
         return True
 
+    def hurry(self) -> None:
+        """Let `stage` take the events that linger."""
+        self._linger.hurry()
+
     async def wait_until_written(self) -> None:
         """Return when all events that were published before the call are on the disk, or the bridge is closed."""
         seq = self._queue.last_seq()

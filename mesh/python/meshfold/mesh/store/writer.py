@@ -81,6 +81,9 @@ class RouteWriter:
         """Do nothing, and return True. The batches of this output are sealed before they are added."""
         return True
 
+    def hurry(self) -> None:
+        """Do nothing, because nothing lingers here."""
+
     async def wait_until_written(self) -> None:
         """Return when the batches that were added before the call are on the disk, or the scope is closed."""
         row = self.outbox.last
