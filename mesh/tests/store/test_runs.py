@@ -58,3 +58,28 @@ async def test_work_that_is_killed_within_a_run_repeats_and_loses_nothing(plant:
         await plant.mesh.restart("w1")
     await plant.has([2 * number for number in range(EVENTS)])
     await plant.is_well()
+
+
+async def test_work_repeats_nothing_if_the_beginning_of_its_run_has_expired(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    def slow(number: int) -> int:
+        time.sleep(0.03)
+        return number
+
+    plant = await Plant.start(simulated_mesh)
+    shared = await plant.source.share(NUMBERS, contract="at_least_once", keep="60s").ready()
+    for number in range(60):
+        plant.source.graph.publish(NUMBERS, number)
+        await shared.reached("durable")
+        if number == 9:
+            await plant.mesh.advance(45)
+    await plant.workers(singleton(doubling(slow)))
+    await plant.mesh.until(lambda: len(plant.results) >= 20, within=30)
+    plant.mesh.kill("w1")
+    await plant.mesh.advance(35)
+    assert len(plant.results) < 60
+    await plant.mesh.restart("w1")
+    await plant.mesh.until(lambda: plant.results[-1] == 118, within=30)
+    assert plant.results == [2 * number for number in range(60)]
+    await plant.is_well()

@@ -48,7 +48,7 @@ class TaskHead(msgspec.Struct, array_like=True):
     generation: str = ""
     #: the addresses of the inputs that the position is about
     inputs: list[str] = []
-    #: how much is done of the batches that the position is still before; see `TaskInputs`
+    #: how much is done of the batches of an inbox that the position is still before; see `TaskInputs`
     begun: dict[str, int] = {}
     #: the step that follows this commit, if it is a trial
     trial: Trial | None = None

@@ -1,7 +1,7 @@
 """`TaskInputs`: what a task has to do next. It turns stored batches into pieces, and accounts for each event.
 
-Invariant: the saved position is before the batch in hand, and `TaskHead.begun` says how much of that is done. So a commit can
-happen after any event.
+Invariant: the saved position has exactly the events that are done. So a commit can happen after any event, and a successor need not get the
+same batches. An event of an inbox holds several events: there the position is before the batch in hand, and `TaskHead.begun` says how much of that is done.
 """
 
 from __future__ import annotations
@@ -51,6 +51,8 @@ class _InHand:
     #: of the position before it was read
     anchor: Anchor
     pieces: deque[Piece]
+    #: its new events that are done; 0 for a batch of an inbox
+    done: int = 0
 
     @property
     def name(self) -> str:
@@ -81,6 +83,7 @@ class TaskInputs:
         self.done_seq = 0
         self.done_bytes = 0
         self._spec = spec
+        self._reads_inbox = spec.name.inbox in spec.inputs
         self._log = log
         self._graph = graph
         self._clock = clock
@@ -107,9 +110,8 @@ class TaskInputs:
         if self._in_hand is None:
             return position
         batch = self._in_hand.batch
-        return position.before(
-            self._in_hand.anchor, batch.source, batch.first_seq + batch.seen, batch.last_seq
-        )
+        first = min(batch.first_seq + batch.seen + self._in_hand.done, batch.last_seq)
+        return position.before(self._in_hand.anchor, batch.source, first, batch.last_seq)
 
     async def stored(self) -> dict[Route[Any], RouteState]:
         """Return what the voters know of the inputs that have stored events. Raises as `DurableLog.state`."""
@@ -121,9 +123,7 @@ class TaskInputs:
         counts = [position.behind(route, state) for route, state in stored.items()]
         if None in counts:
             return 0 if self.caught_up else None
-        # An event of an inbox has several of those that `begun` counts.
-        begun = 0 if self._spec.name.inbox in stored else sum(self._graph.head.begun.values())
-        return max(0, sum(count or 0 for count in counts) - begun)
+        return max(0, sum(count or 0 for count in counts))
 
     async def next(self) -> Piece | None:
         """Return what is to be done, until `done` says that it is. None if nothing has come for a while. Raises as `Follower.poll`.
@@ -158,10 +158,13 @@ class TaskInputs:
             if self._graph.task.late_events() > redriven.late_before:
                 self._graph.task.bury(redriven.letter.event, redriven.letter.description, TOO_LATE)
         elif (in_hand := self._in_hand) is not None:
-            begun = self._graph.head.begun
-            begun[in_hand.name] = begun.get(in_hand.name, 0) + count
-            if len(begun) > BEGUN_MAX:
-                del begun[next(iter(begun))]
+            if self._reads_inbox:
+                begun = self._graph.head.begun
+                begun[in_hand.name] = begun.get(in_hand.name, 0) + count
+                if len(begun) > BEGUN_MAX:
+                    del begun[next(iter(begun))]
+            else:
+                in_hand.done += count
             self._pass(in_hand, count)
 
     def _pass(self, in_hand: _InHand, count: int) -> None:
