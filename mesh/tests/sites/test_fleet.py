@@ -11,7 +11,11 @@ from meshfold.core import Address, Event, Graph
 from meshfold.core.errors import ConfigError, GrantDenied, WiringError
 from meshfold.mesh.rules import parse_rules
 from meshfold.mesh.telemetry.metrics import render
+from meshfold.mesh.voter.link_handlers import LinkHandlers
+from meshfold.mesh.voter.link_token import SiteToken
+from meshfold.security.tunnel import Card, LinkKey
 from meshfold.testing import CommandFailed, SimulatedMesh
+from msgspec.structs import replace
 
 FUEL = mf.route("engine/fuel/used", int, keep="30d")
 TOTALS = mf.route("office/fuel/total", int, keep="30d")
@@ -39,6 +43,15 @@ def handled(node: mf.Node, r: mf.Route[Any]) -> list[Event[Any]]:
 async def states(mesh: SimulatedMesh) -> dict[str, str]:
     links = (await mesh.command("link ls --json")).json["links"]
     return {row["summary"]["site"]: row["summary"]["state"] for row in links}
+
+
+async def is_refused(site: SimulatedMesh, token: Path, name: str, why: str) -> None:
+    await site.command(f"link join --token-file {token} --as {name}")
+    for _ in range(40):
+        await site.advance(3)
+        if why in (await site.command("link ls")).out:
+            return
+    pytest.fail(f"{site.name} was not told: {why}")
 
 
 def test_a_route_of_another_site_has_an_address_of_its_own() -> None:
@@ -170,14 +183,6 @@ async def test_a_token_admits_so_many_sites_with_fitting_names_until_they_are_re
     await south.start("link-1")
     used = centre.root_key.with_name("north.token")
 
-    async def is_refused(site: SimulatedMesh, token: Path, name: str, why: str) -> None:
-        await site.command(f"link join --token-file {token} --as {name}")
-        for _ in range(40):
-            await centre.advance(3)
-            if why in (await site.command("link ls")).out:
-                return
-        pytest.fail(f"{site.name} was not told: {why}")
-
     with pytest.raises(CommandFailed, match="this mesh made the token"):
         await centre.command(f"link join --token-file {used}")
     (tmp_path / "cut").write_text(used.read_text()[:-9])
@@ -199,6 +204,52 @@ async def test_a_token_admits_so_many_sites_with_fitting_names_until_they_are_re
     events = handled(await centre.start("office"), FUEL.at_site("north"))
     await (await south.start("engine")).publish(FUEL, 7)
     await centre.until(lambda: events)
+
+
+async def invited_thief(centre: SimulatedMesh, token: Path, rules: str = "") -> SimulatedMesh:
+    """Return a site that has not joined yet, and write a token for many."""
+    await fleet(centre, "north")
+    await centre.apply(f'[links.north]\nsites = ["*"]\nrelay = "nats://relay:4222"\n{rules}')
+    await centre.command(f"link invite north --uses 5 --out {token}")
+    thief = await centre.add_site("thief")
+    await thief.apply(f"[links.{centre.name}]")
+    await thief.start("link-1")
+    return thief
+
+
+async def test_a_token_gives_no_fingerprint_or_pinned_name_of_another_mesh_and_ends_with_a_removed_site(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    centre = simulated_mesh
+    leaked = tmp_path / "leaked"
+    thief = await invited_thief(centre, leaked, f'origins = {{ oslo = "{"5d" * 16}" }}')
+    token = SiteToken.parse(leaked.read_text().strip())
+    forged = replace(token, card=token.card._replace(tunnel_pub=LinkKey(bytes(32)).tunnel_pub))
+    (tmp_path / "forged").write_text(forged.encode())
+    with pytest.raises(CommandFailed, match="has not signed"):
+        await thief.command(f"link join --token-file {tmp_path / 'forged'}")
+
+    own_card = LinkHandlers._card
+
+    def borrowed_card(handlers: LinkHandlers, link: str) -> Card:
+        return own_card(handlers, link)._replace(
+            cluster=token.card.cluster,
+            identity_root=token.card.identity_root,
+            grant_root=token.card.grant_root,
+        )
+
+    with monkeypatch.context() as patch:
+        patch.setattr(LinkHandlers, "_card", borrowed_card)
+        await is_refused(thief, leaked, "south", "has not signed")
+    await is_refused(thief, leaked, "oslo", "another site has the name")
+
+    await thief.command(f"link join --token-file {leaked} --as south")
+    await centre.until((centre._home / "links" / "south").exists, 120)
+    await centre.command("link rm south --yes")
+    # The name of its table gives it new keys.
+    await thief.apply(f'[links.anew]\nsites = ["{centre.name}"]')
+    await is_refused(thief, leaked, "west", "has ended")
+    assert list(await states(centre)) == ["north"]
 
 
 async def test_a_standby_takes_over_and_status_says_when_no_link_works(simulated_mesh: SimulatedMesh) -> None:

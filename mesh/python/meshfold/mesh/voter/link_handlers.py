@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import structs
 
-from meshfold.core.errors import ConfigError, GrantDenied
+from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied
 from meshfold.core.model.address import check_site
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.clocks import HybridClock
@@ -39,8 +39,7 @@ from meshfold.mesh.voter.link_token import SiteIntroduction, SiteToken
 from meshfold.mesh.voter.policy_rules import topmost
 from meshfold.security import GrantBook, Identity
 from meshfold.security.key_tree import path_of
-from meshfold.security.keys import check_x25519_public
-from meshfold.security.link_keys import link_seed, token_secret
+from meshfold.security.link_keys import check_endorsement, endorse, link_seed, token_secret
 from meshfold.security.tunnel import Card, LinkKey, read_application, write_application
 
 __all__ = ("LinkHandlers", "require_link_node")
@@ -68,6 +67,15 @@ def require_link_node(book: GrantBook, sender: Identity) -> None:
 
 def _row(site: LinkedSite) -> SiteRow:
     return SiteRow(site.name, site.link, site.card.fingerprint)
+
+
+def _voters_pub(name: str, card: Card, endorsement: bytes) -> bytes:
+    """Return the key of a site's voters, if the fingerprint of its card is its own."""
+    try:
+        return check_endorsement(endorsement, card)
+    except FrameRejected:
+        what = f"the mesh with the fingerprint {card.fingerprint} has not signed the keys of {name}"
+        raise ConfigError(what, fix="do not trust it: somebody poses as that mesh", item=name) from None
 
 
 class LinkHandlers:
@@ -126,7 +134,8 @@ class LinkHandlers:
         await self._registry.put_token(new_id.hex(), issued)
         issuer = self._control.authority.issuer
         secret = token_secret(issuer, new_id)
-        ours = (self._card(table.name), issuer.certificate.enrol_pub)
+        card = self._card(table.name)
+        ours = (card, endorse(issuer, card))
         return LinkToken(
             SiteToken(new_id, secret, request.name, table.relay, *ours, until_ms).encode(), until_ms
         )
@@ -154,14 +163,15 @@ class LinkHandlers:
             raise ConfigError("this mesh made the token", fix="join at the other site", item="token")
         tables = (table for table in self._control.rules.current.links if table.has(token.site))
         table = next(tables, None) or self._table(token.site)
-        introduction = SiteIntroduction(token.id, check_site(request.name), issuer.certificate.enrol_pub)
+        card = self._card(table.name)
+        introduction = SiteIntroduction(token.id, check_site(request.name), endorse(issuer, card))
         site = LinkedSite(
             name=token.site,
             link=table.name,
             card=token.card,
-            voters_pub=token.voters_pub,
+            voters_pub=_voters_pub(token.site, token.card, token.endorsement),
             our_name=request.name,
-            application=write_application(token.secret, self._card(table.name), introduction.encode()),
+            application=write_application(token.secret, card, introduction.encode()),
             relay=token.relay,
         )
         async with self._changing:
@@ -199,7 +209,7 @@ class LinkHandlers:
                 name=name,
                 link=table.name,
                 card=application.card,
-                voters_pub=said.voters_pub,
+                voters_pub=_voters_pub(name, application.card, said.endorsement),
                 our_name=token.our_name,
             )
             self._check_name(table, site)
@@ -218,7 +228,6 @@ class LinkHandlers:
                 raise ConfigError(f"{name} has the keys of {site.name}", fix="make its mesh anew", item=name)
 
     def _check_name(self, table: LinkTable, site: LinkedSite) -> None:
-        check_x25519_public(site.voters_pub)
         known = self._registry.site(check_site(site.name))
         if not table.has(site.name):
             fix = f"add it to `sites` of [links.{table.name}], or let it join with another --as"
@@ -226,6 +235,10 @@ class LinkHandlers:
         if known is not None and not known.removed_at and known.card != site.card:
             fix = f"if it was made anew, run `meshfold link rm {site.name}` and invite it again"
             raise ConfigError(f"another site has the name {site.name}", fix=fix, item=site.name)
+        for link in self._control.rules.current.links:
+            if link.origins.get(site.name, site.card.fingerprint) != site.card.fingerprint:
+                fix = f"if it was made anew, change `origins` of [links.{link.name}]"
+                raise ConfigError(f"another site has the name {site.name}", fix=fix, item=site.name)
         if (known is None or known.removed_at) and len(self._linked()) >= SITES_MAX:
             raise ConfigError(f"a mesh has at most {SITES_MAX} other sites", item=site.name)
 
@@ -243,7 +256,7 @@ class LinkHandlers:
         return _row(site)
 
     async def remove(self, sender: Identity, request: RemoveSite) -> SiteRow:
-        """Answer `link_remove`. The routes that the site got have new keys on return.
+        """Answer `link_remove`. On return, the routes that the site got have new keys, and its token has ended.
 
         :raises ConfigError: if there is no such site
         """
@@ -254,6 +267,10 @@ class LinkHandlers:
                 raise ConfigError(
                     f"there is no site {request.site}", fix="see `meshfold link ls`", item="SITE"
                 )
+            # Otherwise it could come back with another name and new keys.
+            for token_id, token in self._registry.tokens().items():
+                if site.name in token.sites:
+                    await self._registry.remove_token(token_id)
             if not site.removed_at:
                 await self._registry.put_site(
                     structs.replace(site, removed_at=self._registry.index + 1), site

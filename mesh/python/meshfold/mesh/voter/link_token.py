@@ -28,7 +28,7 @@ class SiteToken(msgspec.Struct, array_like=True):
     site: str
     relay: str
     card: Card
-    voters_pub: _Key
+    endorsement: bytes
     until_ms: int
 
     def __repr__(self) -> str:
@@ -65,7 +65,8 @@ class SiteIntroduction(msgspec.Struct, array_like=True):
 
     token_id: _Id
     name: Annotated[str, msgspec.Meta(max_length=32)]
-    voters_pub: _Key
+    #: of its card
+    endorsement: bytes
 
     def encode(self) -> bytes:
         """Return it as bytes."""

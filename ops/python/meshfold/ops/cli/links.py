@@ -140,13 +140,13 @@ def join(
 @app.command()
 @on_mesh
 def rm(call: Invocation, site: Site, yes: Yes = False) -> None:
-    """End the link to a site. What it has sent stays. Only a token that is written later admits it again.
+    """End the link to a site, and the token that admitted it. What it has sent stays, and so do the other sites.
 
     Example: meshfold link rm ship-7 --yes
     """
     confirm(f"this ends the link to {site}, and linking again needs a command there", yes=yes)
     row = call.run(lambda node: node.query(links.LINK_REMOVE, links.RemoveSite(site)))
-    call.emit(row, lambda _: [f"removed {row.site}"])
+    call.emit(row, lambda _: [f"removed {row.site}; the token that admitted it admits no more sites"])
 
 
 @app.command()
