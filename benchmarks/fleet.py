@@ -1,7 +1,8 @@
 """What fifty idle edges cost their centre: `python -m benchmarks.fleet [EDGES]`.
 
-The centre is this process with its voter, its broker, and `meshfold link run` with the relay that it starts. The edges are whole meshes
-that share one more process. Each has joined with the same token, and has sent events on two routes. All options are the defaults.
+The centre is this process with its voter, its broker, and `meshfold link run` with the relay that it starts. The edges share one more
+process. Each is a whole mesh that joins with the same token and sends events on two routes. Then only its end of the link goes on. All
+options are the defaults.
 """
 
 from __future__ import annotations
@@ -19,9 +20,25 @@ from typing import NamedTuple
 
 import meshfold as mf
 import psutil
+from meshfold.core import SystemClock
+from meshfold.core.concurrency.scope import Scope
+from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
+from meshfold.mesh.protocol.links import (
+    LINK_INVITE,
+    LINK_JOIN,
+    LINK_PLAN,
+    AskLinkPlan,
+    InviteSites,
+    JoinSite,
+    LinkPlan,
+)
 from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
+from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
+from meshfold.mesh.sites.journal import LinkJournal, open_journal
+from meshfold.mesh.sites.relay_connection import RelayConnection
+from meshfold.mesh.sites.running_end import RunningEnd
+from meshfold.security.tunnel import LinkKey, Tunnel
 
 from benchmarks.reference import ROOT, Result
 
@@ -50,27 +67,57 @@ class Use(NamedTuple):
         )
 
 
-async def _run_edges(folder: Path, count: int) -> None:
-    """Say when all events have arrived, and run until the input ends."""
-    async with contextlib.AsyncExitStack() as stack:
-        for number in range(count):
-            name = f"edge-{number}"
-            mesh = stack.enter_context(LocalMesh(folder / name, name=name))
-            await stack.enter_async_context(mesh.node("hub"))
+async def _send(folder: Path, name: str) -> LinkPlan:
+    """Run the mesh of an edge until its events have arrived."""
+    with LocalMesh(folder / name, name=name) as mesh:
+        async with mesh.node("hub"):
             async with mesh.node("operator") as operator:
                 await operator.query(RULES_APPLY, RulesText(EDGE_RULES))
                 await operator.query(LINK_JOIN, JoinSite((folder / "token").read_text(), name))
-            link = await stack.enter_async_context(mesh.node("link-1"))
-            running = asyncio.create_task(link.run_links())
-            stack.push_async_callback(asyncio.wait, [running])
-            stack.callback(running.cancel)
-            async with mesh.node("sensor") as sensor:
+            async with mesh.node("link-1") as link, mesh.node("sensor") as sensor:
+                running = asyncio.create_task(link.run_links())
                 await asyncio.gather(
                     *(sensor.publish(r, 1.0, until="replicated", timeout=WAIT_S) for r in ROUTES)
                 )
-        sys.stdout.write("sent\n")
-        sys.stdout.flush()
-        await asyncio.to_thread(sys.stdin.read)
+                running.cancel()
+                await asyncio.wait([running])
+                return await link.query(LINK_PLAN, AskLinkPlan())
+
+
+def _stay_connected(scope: Scope, plan: LinkPlan, journal: LinkJournal) -> RunningEnd:
+    """Go on with the end of an edge, without its mesh."""
+    (link,) = plan.links
+    (site,) = plan.sites
+    relay = RelayConnection(scope, site.card, joiner=link.card, note=lambda _: None)
+    scope.spawn("connecting", relay.run(site.relay, None, lambda: None))
+    return RunningEnd(
+        scope,
+        HybridClock(SystemClock()),
+        relay,
+        Tunnel(LinkKey(link.seed), link.card, site.card, joins=True, application=site.application),
+        journal,
+        LinkSettings.of(link, site).rules,
+        may_leave=lambda _: True,
+        refusal=lambda _: "",
+        on_note=lambda _: None,
+        on_step=lambda: None,
+    )
+
+
+async def _run_edges(folder: Path, count: int) -> None:
+    """Say when all events have arrived, and run until the input ends."""
+    ends: list[RunningEnd] = []
+    with contextlib.ExitStack() as journals:
+        async with Scope("edges") as scope:
+            for name in (f"edge-{number}" for number in range(count)):
+                plan = await _send(folder, name)
+                journal = journals.enter_context(open_journal(LinkFolder(folder / name, "centre").journal))
+                ends.append(_stay_connected(scope, plan, journal))
+            sys.stdout.write("sent\n")
+            sys.stdout.flush()
+            await asyncio.to_thread(sys.stdin.read)
+            if not all(end.present for end in ends):
+                raise RuntimeError("an edge has lost the centre")
 
 
 def _free_port() -> int:
@@ -106,7 +153,7 @@ async def _measure(folder: Path, count: int, seconds: float) -> list[Result]:
         edges = await asyncio.create_subprocess_exec(
             *command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )
-        stack.push_async_callback(edges.communicate, b"end")
+        stack.callback(lambda: edges.kill() if edges.returncode is None else None)
         if edges.stdout is None or not await edges.stdout.readline():
             raise RuntimeError("the edges have failed")
         await asyncio.sleep(seconds / 2)
@@ -115,6 +162,9 @@ async def _measure(folder: Path, count: int, seconds: float) -> list[Result]:
         await asyncio.sleep(seconds)
         after = Use.of_centre(edges.pid)
         cores = (after.processor_s - before.processor_s) / (time.monotonic() - began)
+        await edges.communicate(b"end")
+        if edges.returncode:
+            raise RuntimeError("the edges have failed")
     return [
         Result.at_most(
             f"{count} idle edges: more memory at the centre", "MB", [after.memory_mb - alone.memory_mb], 300
