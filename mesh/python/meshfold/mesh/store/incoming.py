@@ -62,6 +62,8 @@ class DurableRead(Bridge):
         self._intake = Intake(route, refusals.reject)
         self._accounts = Accounts(route, clock.mono_ns(), partial(forget_producer, graph, route))
         self._delivered = self._frames = 0
+        #: when the batch in the inlet was sealed; 0 if that is not known
+        self._sealed_ms = 0
         self._dropped: Counter[str] = Counter()
         self.rate = self._accounts.rate
         self._renew_inlet()
@@ -158,6 +160,7 @@ class DurableRead(Bridge):
             count = account.pending = taken.delivered + taken.held
             self._delivered += count
             self._frames += 1
+            self._sealed_ms = batch.hlc >> 16
         if self.options.contract != "latest":
             self._working()
         while taken.held and self._inlet.held:
@@ -192,10 +195,18 @@ class DurableRead(Bridge):
 
     def flow(self, reader: str) -> list[FlowRow]:
         """The accounting of the last incarnations, as far as this reader has come."""
-        follower = self._follower if self._state != "closed" else None
-        lag = Lag() if follower is None else follower.lag()
-        rows = self._accounts.rows(reader, self._clock.mono_ns(), lag, unseen=self._unseen())
+        rows = self._accounts.rows(reader, self._clock.mono_ns(), self._lag(), unseen=self._unseen())
         return [row for row in rows if row.producer or row.offered or self._state != "closed"]
+
+    def _lag(self) -> Lag:
+        """The follower does not know of the events that wait in the inlet, which may be those of many entries."""
+        if self._follower is None or self._state == "closed":
+            return Lag()
+        lag = self._follower.lag()
+        if not (self._inlet.held and self._sealed_ms):
+            return lag
+        held_s = round((self._clock.now_ms() - self._sealed_ms) / 1e3, 1)
+        return lag._replace(behind_s=max(lag.behind_s, held_s))
 
     def _unseen(self) -> int:
         """The expired events of this run whose producer is not known."""
