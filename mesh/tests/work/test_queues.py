@@ -168,14 +168,15 @@ async def test_a_worker_opens_a_lazy_job_at_its_producer(mesh: LocalMesh) -> Non
 
 
 async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -> None:
-    # Nodes with such names have no grant to read by default.
+    # Nodes with such names may not read the queue by default.
     since = (Caveat(CaveatKind.SINCE_MS, (1,)),)
     mesh.grant("link-late", Capability(Action.META_READ, ">"), Capability(Action.PAYLOAD_OPEN, ">", since))
+    mesh.grant("outsider", Capability(Action.OWN, "outsider.>"))
     async with (
         mesh.node("hub") as hub,
         worker(mesh, "a") as a,
         mesh.node("link-late") as late,
-        mesh.node("link-blind") as blind,
+        mesh.node("outsider") as blind,
     ):
         hub.share(JOBS, contract="at_least_once")
         hub.graph.publish(JOBS, 1)

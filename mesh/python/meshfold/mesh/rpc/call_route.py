@@ -34,7 +34,7 @@ class CallRoute(Generic[Request, Answer]):
         """Return this call at another site. It crosses the link with its deadline, and never begins after that.
 
         >>> call("press/control/stop", None, bool).at_site("oslo")
-        <CallRoute press/control/stop@oslo from none to bool>
+        <CallRoute press/control/stop@oslo from NoneType to bool>
 
         :raises WiringError: if the name is invalid
         """
