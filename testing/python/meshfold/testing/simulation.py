@@ -168,8 +168,6 @@ class Simulation:
                     sleeper.end()
             self._run_a_moment()
             scheduler.now_ns += nanoseconds(END_JUMP_S)
-        # The last tasks may have left a cleanup to a thread.
-        self._run_a_moment()
         scheduler.ends_sleepers = True
         for _ in rounds:
             if not scheduler.sleepers:
@@ -181,6 +179,9 @@ class Simulation:
             loop.abandon()
         for process in processes:
             process.kill()
+        # As the system does for a process that ends. A cleanup may have been cancelled before it came to its lock.
+        for file in self.world.locked_files.values():
+            file.close()
 
     def _loops(self) -> list[EventLoop]:
         runners = (runner for process in self.world.processes for runner in process.loops)

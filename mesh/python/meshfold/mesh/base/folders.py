@@ -208,11 +208,11 @@ class FolderLock:
 
     def release(self) -> None:
         """Release the lock. Idempotent."""
-        if self._file is not None:
+        if self._file is not None and not self._file.closed:
             # Closing is not enough: a child that was just forked may still have the file open.
             fcntl.flock(self._file, fcntl.LOCK_UN)
             self._file.close()
-            self._file = None
+        self._file = None
 
     def after_fork_in_child(self) -> None:
         """Close the child's copy, so that the lock is free when the parent ends."""

@@ -70,6 +70,8 @@ def lock_file(process: Process, file: Any, operation: int) -> None:
                 raise
         Sleeper(process).sleep(LOCK_AGAIN_S)
     process.world.file_locks[descriptor] = process
+    if not isinstance(file, int):
+        process.world.locked_files[descriptor] = file
     process.at_exit[descriptor] = partial(_unlock, process, descriptor, os.fstat(descriptor))
 
 

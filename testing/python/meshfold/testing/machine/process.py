@@ -7,7 +7,7 @@ import signal
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, TextIO
+from typing import IO, TYPE_CHECKING, Any, Final, TextIO
 
 from meshfold.testing.machine.scheduler import START_NS, Runner, Scheduler
 
@@ -34,6 +34,8 @@ class World:
     processes: list[Process] = field(default_factory=list["Process"])
     #: who has last locked the file with this descriptor
     file_locks: dict[int, Process] = field(default_factory=dict[int, "Process"])
+    #: the file that was last locked with this descriptor
+    locked_files: dict[int, IO[Any]] = field(default_factory=dict[int, IO[Any]])
 
 
 @dataclass(eq=False)
