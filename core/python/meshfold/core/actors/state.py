@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections.abc import Iterator, MutableMapping
-from types import SimpleNamespace
 from typing import Any, Final
 
 from meshfold.core.errors import QueueFull, WiringError
@@ -68,10 +67,8 @@ class Memory:
 
         :raises WiringError: if the bytes are something else
         """
-        # An actor without a state takes only the pools of one that had a state.
-        own = SimpleNamespace if self.state is None else type(self.state)
         try:
-            return self.taking(Memory(*load_state(data, own)))
+            return self.taking(Memory(*load_state(data, type(self.state))))
         except (ValueError, TypeError) as error:
             raise WiringError(
                 f"not a saved state of {actor}: {error}", fix="restore a state of the same actor", item=actor

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -28,7 +28,7 @@ from meshfold.core.errors import WiringError
 from meshfold.core.model.failure_policy import Skip
 from meshfold.core.operators.engine_spec import EngineSpec
 from meshfold.core.operators.operator import Background, Installed, folds_of, install
-from meshfold.core.operators.stage import Stage
+from meshfold.core.operators.stage import Fold, Stage
 
 if TYPE_CHECKING:
     from meshfold.core.actors.design.member import Member
@@ -230,11 +230,15 @@ class InstalledActor(Background):
             self._supervisor.number = number
         return number
 
+    def _folds(self) -> Sequence[Fold]:
+        """The stateful functions in its stages. The state of an actor with a step is its memory, which is handed over apart."""
+        return folds_of(self._host.graph, self.number) if self.step is None else ()
+
     def _load(self, saved: Saved) -> None:
         why = "it is an actor of another kind"
         try:
             if saved.form == self._form:
-                folds = folds_of(self._host.graph, self.number)
+                folds = self._folds()
                 own = len(saved.stages) - len(folds)
                 for fold, data in zip(folds, saved.stages[own:], strict=True):
                     fold.load(data)
@@ -271,7 +275,7 @@ class InstalledActor(Background):
     def save(self) -> Saved:
         """Return the state and the events that wait. Call it between two turns."""
         graph = self._host.graph
-        stages = [*save_operator(graph, self.number), *(fold.save() for fold in folds_of(graph, self.number))]
+        stages = [*save_operator(graph, self.number), *(fold.save() for fold in self._folds())]
         if self.step is None:
             return Saved(self._form, stages, self.memory, waiting_in(graph, self.number), False)
         gauges = self.step.gauges()
