@@ -158,7 +158,12 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         "meshfold.sources": metadata.EntryPoint("counter", f"{__name__}:Counter", ""),
         "meshfold.sinks": metadata.EntryPoint("memory", f"{__name__}:Memory", ""),
     }
-    monkeypatch.setattr(metadata, "entry_points", lambda group: metadata.EntryPoints([points[group]]))
+    installed = metadata.entry_points
+
+    def entry_points(group: str) -> metadata.EntryPoints:
+        return metadata.EntryPoints([points[group]]) if group in points else installed(group=group)
+
+    monkeypatch.setattr(metadata, "entry_points", entry_points)
     assert catalog.find_class("source", "counter") is Counter
     monkeypatch.setattr("meshfold.connectors.gateway.running.LOOK_S", 0.05)
     monkeypatch.setattr(Counter, "opened", [])
