@@ -28,10 +28,12 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport.broker.server import find_server
 from meshfold.security import Capability
 
+from benchmarks.workloads import profiles
+
 __all__ = ("WAIT_S", "Bench", "Comparison", "Member", "Role", "Usage", "free_port", "on_the_beat", "until")
 
 WAIT_S: Final = 300.0
-#: Names a folder. py-spy then samples each Python process while it is measured, and writes its stacks there.
+#: Names a folder. Each measurement then writes its profile there.
 PROFILES_VARIABLE: Final = "MESHFOLD_BENCHMARK_PROFILES"
 
 
@@ -178,7 +180,9 @@ class Bench(contextlib.ExitStack):
     def measuring(self, label: str) -> Generator[Usage]:
         """Measure a block. The result is complete when the block has ended."""
         usage = Usage()
-        with self._profiling(label):
+        folder = os.environ.get(PROFILES_VARIABLE)
+        samples = Path(folder, f"{label}.perf") if folder else None
+        with profiles.sampling(self._pids, samples) if samples else contextlib.nullcontext():
             before = self._used()
             yield usage
             after = self._used()
@@ -187,9 +191,8 @@ class Bench(contextlib.ExitStack):
         for name in self._pids:
             usage.processor_s[name] = after.processor_s[name] - before.processor_s[name]
             usage.written_bytes[name] = after.written_bytes[name] - before.written_bytes[name]
-        if folder := os.environ.get(PROFILES_VARIABLE):
-            shares = ", ".join(f"{name} {seconds:.3f} s" for name, seconds in usage.processor_s.items())
-            Path(folder, f"{label}.txt").write_text(shares + "\n")
+        if samples:
+            samples.with_suffix(".txt").write_text(profiles.table(self._pids, samples, usage.processor_s))
 
     def _used(self) -> Usage:
         usage = Usage(time.monotonic())
@@ -201,23 +204,6 @@ class Bench(contextlib.ExitStack):
             if name == "broker":
                 usage.broker_bytes = counters.read_chars
         return usage
-
-    @contextlib.contextmanager
-    def _profiling(self, label: str) -> Generator[None]:
-        folder = os.environ.get(PROFILES_VARIABLE)
-        with contextlib.ExitStack() as spies:
-            for name, pid in self._pids.items() if folder else ():
-                if name != "broker":
-                    options = [
-                        "--nonblocking",
-                        "--rate=250",
-                        "--format=raw",
-                        f"--output={folder}/{label}.{name}",
-                    ]
-                    command = ["py-spy", "record", f"--pid={pid}", *options]
-                    spy = spies.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
-                    spies.callback(spy.send_signal, 2)
-            yield
 
 
 def free_port() -> int:
