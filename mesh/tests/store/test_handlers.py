@@ -413,3 +413,25 @@ async def test_a_handler_that_starts_before_a_latest_route_misses_no_value(mesh:
         await mesh.stop(edge)
     await mesh.advance(20)
     assert seen == [("a", 300), ("a", 0)]
+
+
+@pytest.mark.parametrize("error", [ConnectionError, Rejected])
+async def test_each_attempt_gets_the_value_as_it_was_published(
+    mesh: SimulatedMesh, error: type[Exception]
+) -> None:
+    mesh.allow_failures("not now")
+    orders = route("edge/shop/orders", list[int], keep="1d")
+    edge, office = await mesh.start("edge", "office")
+    await edge.publish(orders, [1, 2])
+    await edge.publish(orders, [3], until="durable")
+    saved: list[int] = []
+
+    @office.on(orders, batch=2, linger="5s")
+    async def save(batch: list[list[int]]) -> None:
+        if len(batch) == 2:
+            batch[0].pop()
+            raise error("not now")
+        saved.extend(batch[0])
+
+    await mesh.until(lambda: save.counters["handled"] == 2)
+    assert saved == [1, 2, 3]

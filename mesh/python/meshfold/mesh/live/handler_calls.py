@@ -16,7 +16,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from meshfold._native import note_failure
+from meshfold._native import note_failure, with_payload
 from meshfold.core import Event, Graph, Retry
 from meshfold.core.concurrency.scope import Scope, error_text
 from meshfold.core.concurrency.tasks import wait_for_event
@@ -218,6 +218,10 @@ class HandlerCalls(Generic[T]):
             self._source.given_up(first, reason)
 
     def _repeat(self, taken: list[WaitingEvent[T]]) -> None:
+        for waiting in taken:
+            # An event keeps its decoded value, which the failed call may have changed.
+            if (payload := waiting.event.payload) is not None:
+                waiting.event = with_payload(waiting.event, waiting.event.route, payload)
         self._lanes.release(taken, again=True)
         self._changed.set()
         self._add_worker()
