@@ -435,3 +435,22 @@ async def test_each_attempt_gets_the_value_as_it_was_published(
 
     await mesh.until(lambda: save.counters["handled"] == 2)
     assert saved == [1, 2, 3]
+
+
+@pytest.mark.parametrize("error", [ValueError, Rejected])
+async def test_an_error_whose_text_is_not_unicode_makes_a_dead_letter(
+    mesh: SimulatedMesh, error: type[Exception]
+) -> None:
+    mesh.allow_failures("cannot read")
+    edge, office = await mesh.start("edge", "office")
+    await stored(edge, range(2))
+
+    @office.on(COUNTS, retry=Retry(1))
+    async def save(number: int) -> None:
+        if number == 0:
+            raise error("cannot read " + b"caf\xe9.csv".decode(errors="surrogateescape"))
+
+    await mesh.advance(10)
+    assert (save.counters["handled"], save.counters["dead_letters"]) == (1, 1)
+    assert r"caf\udce9.csv" in (await mesh.command("reader show office save")).out
+    await mesh.command("exceptions")

@@ -68,12 +68,14 @@ class _Cleanup:
 
 
 def error_text(error: BaseException) -> str:
-    """Describe an error in one line, for people."""
+    """Describe an error in one line, for people. What UTF-8 cannot hold, as in some file names, is escaped."""
     if isinstance(error, MeshfoldError):
-        return str(error)
-    if isinstance(error, OSError) and error.strerror:
-        return f"{error.strerror}: {error.filename}" if error.filename else error.strerror
-    return f"{type(error).__name__}: {error}".removesuffix(": ")
+        text = str(error)
+    elif isinstance(error, OSError) and error.strerror:
+        text = f"{error.strerror}: {error.filename}" if error.filename else f"{error.strerror}"
+    else:
+        text = f"{type(error).__name__}: {error}".removesuffix(": ")
+    return text.encode(errors="backslashreplace").decode()
 
 
 class Scope:
