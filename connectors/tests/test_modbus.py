@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import os
 import pty
 import ssl
 import tty
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from meshfold.connectors.conformance import SourceConformance
 from meshfold.connectors.conformance.bench import NUMBERS, WAIT_S, Bench, until
 from meshfold.core import Schema, WriteBinding
 from meshfold.core.errors import Rejected
+from pymodbus.framer import FramerRTU
 from real_peers import ModbusDevice, modbus_program
 
 pytestmark = pytest.mark.slow
@@ -129,6 +131,49 @@ async def test_rtu_on_a_serial_line() -> None:
         for descriptor in (near, far, ours, theirs):
             loop.remove_reader(descriptor)
             os.close(descriptor)
+
+
+@contextlib.asynccontextmanager
+async def unit_with_a_late_answer(late_address: int) -> AsyncGenerator[Modbus]:
+    """Each register holds its address. The first answer for one of them comes only after the next request."""
+    loop = asyncio.get_running_loop()
+    theirs, ours = pty.openpty()
+    tty.setraw(ours)
+    late = {late_address}
+    answers: list[bytes] = []
+
+    def answer() -> None:
+        request = os.read(theirs, 8)
+        is_read = request[1] == 3
+        frame = request[:2] + b"\x02" + request[2:4] if is_read else request[:6]
+        answers.append(frame + FramerRTU.compute_CRC(frame).to_bytes(2))
+        if is_read and request[3] in late:
+            late.clear()
+        else:
+            os.write(theirs, answers.pop(0))
+
+    loop.add_reader(theirs, answer)
+    tags = [{"key": f"r{at}", "holding": at, "type": "uint16", "writable": True} for at in (10, 20, 30)]
+    try:
+        yield Modbus(f"rtu://{os.ttyname(ours)}", tags=tags, parity="N")
+    finally:
+        loop.remove_reader(theirs)
+        os.close(theirs)
+        os.close(ours)
+
+
+async def test_a_late_rtu_answer_is_no_value_of_another_tag_in_the_next_connection() -> None:
+    async with unit_with_a_late_answer(30) as source:
+        for _ in range(2):
+            async with opened(source):
+                with pytest.raises(ConnectionError, match="no unit"):
+                    await source.read()
+
+
+async def test_a_late_rtu_answer_is_not_read_back_for_a_setpoint() -> None:
+    async with unit_with_a_late_answer(10) as source, opened(source):
+        results = await asyncio.gather(source.write("r30", 30), source.read(), return_exceptions=True)
+        assert results[0] == 30
 
 
 @pytest.mark.peers

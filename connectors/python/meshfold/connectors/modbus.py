@@ -27,7 +27,8 @@ from pymodbus.pdu import ModbusPDU
 
 __all__ = ("Modbus",)
 
-#: A unit that has not answered is left out for so many timeouts, so that it does not slow the others down.
+#: A unit that has not answered is left out for so many timeouts, so that it does not slow the others down. An answer in RTU
+#: does not say which request it is for, so this also keeps a late one from becoming the value of another tag.
 SKIPPED_TIMEOUTS: Final = 10
 _PORTS: Final = {"tcp": 502, "tls": 802, "rtu+tcp": 502}
 _NO_SUCH_ADDRESS: Final = 2
@@ -91,13 +92,18 @@ class Modbus:
         self._every_s = positive_ns(every, "every") / 1e9
         self._timeout_s = positive_ns(timeout, "timeout") / 1e9
         self._client: ModbusBaseClient | None = None
+        #: until when each silent unit is left out
+        self._silent: dict[int, float] = {}
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
         self._schema = setup.route.schema
         self._blocks = blocks_of(self._tags.values())
-        #: until when each silent unit is left out
-        self._silent: dict[int, float] = {}
+        # A late answer on a serial line outlasts the connection.
+        if self._endpoint is not None and self._endpoint.scheme != "rtu+tcp":
+            self._silent.clear()
+        #: held for each read, so that one that has waited sees whether its unit has become silent
+        self._reading = asyncio.Lock()
         self._due_s = time.monotonic()
         client = self._client = self._new_client()
         client.set_max_no_responses(sys.maxsize)
@@ -132,12 +138,13 @@ class Modbus:
         return Readings(items)
 
     async def _poll(self, block: Block) -> list[Reading]:
-        if time.monotonic() < self._silent.get(block.unit, 0.0):
-            return _bad(block, f"unit {block.unit} does not answer")
-        answer = await self._read_block(block)
-        if answer is None:
-            self._silent[block.unit] = time.monotonic() + SKIPPED_TIMEOUTS * self._timeout_s
-            return _bad(block, f"unit {block.unit} does not answer")
+        async with self._reading:
+            if time.monotonic() < self._silent.get(block.unit, 0.0):
+                return _bad(block, f"unit {block.unit} does not answer")
+            answer = await self._read_block(block)
+            if answer is None:
+                self._silent[block.unit] = time.monotonic() + SKIPPED_TIMEOUTS * self._timeout_s
+                return _bad(block, f"unit {block.unit} does not answer")
         self._silent.pop(block.unit, None)
         if answer.isError() and answer.exception_code == _NO_SUCH_ADDRESS and len(block.tags) > 1:
             singles = [Block.of(tag) for tag in block.tags]
