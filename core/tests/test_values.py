@@ -9,7 +9,7 @@ import os
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Annotated, Any, TypedDict
+from typing import Annotated, Any, NamedTuple, NewType, TypedDict
 
 import msgspec
 import numpy as np
@@ -30,6 +30,7 @@ from meshfold.core import (
     value,
 )
 from meshfold.core.sensors import ChangeFilter, ThresholdFilter
+from typing_extensions import TypeAliasType
 
 FLOATS = route("val", "test", "floats", schema=Schema.float())
 INTS = route("val", "test", "ints", schema=Schema.int())
@@ -130,6 +131,28 @@ class Told(pydantic.BaseModel):
 def test_a_model_that_does_not_write_all_its_fields_is_refused_at_once(of: Any) -> None:
     with pytest.raises(SchemaMismatch, match=r"does not keep all its fields"):
         Schema.of(of)
+
+
+class Password(pydantic.SecretStr):
+    pass
+
+
+class Salary(pydantic.Secret[int]):
+    pass
+
+
+class Pair(NamedTuple):
+    token: pydantic.SecretStr
+
+
+Token = NewType("Token", pydantic.SecretStr)
+Tokens = TypeAliasType("Tokens", list[pydantic.SecretStr])
+
+
+@pytest.mark.parametrize("kind", [Password, Salary, Pair, Token, Tokens])
+def test_a_secret_is_refused_under_another_name(kind: Any) -> None:
+    with pytest.raises(SchemaMismatch, match="is a secret"):
+        Schema.of(pydantic.create_model("Hidden", field=(kind, ...)))
 
 
 def test_a_secret_with_a_serializer_of_its_own_comes_back() -> None:

@@ -64,19 +64,34 @@ def _inside(kind: Any, path: str, seen: set[Any]) -> Iterator[str]:
         if not _serialized(notes):
             yield from _inside(inner, path, seen)
         return
-    if origin is Secret or kind in (SecretStr, SecretBytes):
+    if _is_masked(origin or kind):
         yield f"{path} is a secret, which pydantic writes as asterisks"
         return
     for part in get_args(kind):
         yield from _inside(part, path, seen)
+    # What a `NewType` or a `type` statement stands for.
+    meant = getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)
+    if meant is not None and (origin or kind) not in seen:
+        seen.add(origin or kind)
+        yield from _inside(meant, path, seen)
     if not isinstance(kind, type) or kind in seen:
         return
     seen.add(kind)
     if issubclass(kind, BaseModel):
         yield from _fields(kind, path, seen)
-    elif dataclasses.is_dataclass(kind) or is_typeddict(kind):
+    elif dataclasses.is_dataclass(kind) or is_typeddict(kind) or hasattr(kind, "_fields"):
         for name, hint in get_type_hints(kind, include_extras=True).items():
             yield from _inside(hint, f"{path}.{name}", seen)
+
+
+def _is_masked(kind: Any) -> bool:
+    """Return whether it is a class of secrets. A subclass that tells pydantic itself how it is written is none."""
+    for base in getattr(kind, "__mro__", ()):
+        if base in (Secret, SecretStr, SecretBytes):
+            return True
+        if "__get_pydantic_core_schema__" in vars(base):
+            break
+    return False
 
 
 def _fields(model: type[BaseModel], path: str, seen: set[Any]) -> Iterator[str]:
