@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pty
+import termios
 import tty
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -46,6 +47,9 @@ class Scale:
 
     def write(self, data: bytes) -> None:
         os.write(self._ends[0], data)
+
+    def input_flags(self) -> int:
+        return int(termios.tcgetattr(self._ends[1])[tty.IFLAG])
 
     def pause(self) -> None:
         """It stops in the middle of a line."""
@@ -95,6 +99,19 @@ async def test_a_line_that_was_under_way_or_is_too_long_is_refused(
         items += await read_until(source, lambda items: items and items[-1].value == 23.5)
     assert [item.value for item in items if item.quality == "good"] == [22.5, 23.5]
     assert (items[0].raw, items[0].quality) == (b"1.5", "refused")
+
+
+async def test_a_line_with_a_wrong_parity_is_refused(scale: Scale) -> None:
+    """A pseudo-terminal has no parity errors. So this sends the zero byte by which POSIX reports one."""
+    await scale.start()
+    source = SerialLines(str(scale.device), baud=9600, parity="E")
+    async with opened(source):
+        checks = scale.input_flags() & (termios.INPCK | termios.IGNPAR | termios.PARMRK)
+        assert checks == termios.INPCK
+        scale.write(b"2\x00.5\n22.5\n")
+        damaged, intact = await read_until(source, lambda items: len(items) == 2)
+    assert (damaged.quality, damaged.reason) == ("refused", "one of its bytes has a wrong parity")
+    assert intact.value == 22.5
 
 
 class Wire:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import termios
 import time
+import tty
 from collections.abc import Mapping
 from typing import Final, Literal
 
@@ -36,6 +38,7 @@ class SerialLines:
     :param end: what ends a line. With the default, a carriage return before it is removed, too
     :param key: of each reading
     :param fields: where a JSON line has its `value`, `key`, `time` and `id`, and the `time_unit` of a number
+    :param parity: with `E` or `O`, a line with a damaged byte is refused. A zero byte counts as damaged
     :raises ConfigError: if an argument is invalid
     """
 
@@ -61,6 +64,7 @@ class SerialLines:
         except ValueError as error:
             raise ConfigError(str(error), item="baud") from None
         self._port.port = device
+        self._has_parity = parity != "N"
         self._end = end.encode()
         self._key = key
         self._decoder = MessageDecoder(fields)
@@ -71,6 +75,8 @@ class SerialLines:
         self._inbox = Inbox()
         self._unfinished = b""
         self._port.open()
+        if self._has_parity:
+            self._check_parity()
         #: why the next line is refused
         self._damage = "it was under way when the port was opened"
         self._is_silent = True
@@ -78,6 +84,13 @@ class SerialLines:
         await asyncio.sleep(QUIET_S)
         if self._is_silent:
             self._damage = ""
+
+    def _check_parity(self) -> None:
+        """Have the driver replace a damaged byte by zero (POSIX, `INPCK`). pyserial switches that off."""
+        settings = termios.tcgetattr(self._port.fileno())
+        settings[tty.IFLAG] |= termios.INPCK
+        settings[tty.IFLAG] &= ~(termios.IGNPAR | termios.PARMRK)
+        termios.tcsetattr(self._port.fileno(), termios.TCSANOW, settings)
 
     def _receive(self) -> None:
         self._is_silent = False
@@ -100,6 +113,8 @@ class SerialLines:
             self._unfinished = b""
 
     def _take(self, line: bytes) -> None:
+        if self._has_parity and b"\0" in line:
+            self._damage = "one of its bytes has a wrong parity"
         if line and self._damage:
             self._inbox.put(Reading(key=self._key, quality="refused", reason=self._damage, raw=line))
         elif line:
