@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import Any
 
 import meshfold as mf
 import pytest
 from meshfold.core import Address, Event, Graph
-from meshfold.core.errors import ConfigError, GrantDenied, WiringError
+from meshfold.core.errors import ConfigError, GrantDenied, TransportTimeout, WiringError
 from meshfold.mesh.rules import parse_rules
 from meshfold.mesh.sites.folder import LinkFolder
 from meshfold.mesh.sites.journal import open_journal
@@ -206,6 +207,71 @@ async def test_a_token_admits_so_many_sites_with_fitting_names_until_they_are_re
     events = handled(await centre.start("office"), FUEL.at_site("north"))
     await (await south.start("engine")).publish(FUEL, 7)
     await centre.until(lambda: events)
+
+
+async def test_a_site_that_the_rules_no_longer_name_gets_sends_and_calls_nothing(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    centre = simulated_mesh
+    serves = 'serves = ["office/>"]'
+    north, south = await fleet(centre, "north", "south", routes=("office/>",), options=serves)
+    office = await centre.start("office")
+    engine = await south.start("engine")
+    door = mf.call("office/door/open", int, int)
+    opened: list[int] = []
+
+    @office.serve(door)
+    def open_door(number: int) -> int:
+        opened.append(number)
+        return number
+
+    at_north = handled(await north.start("engine"), TOTALS.at_site(centre.name))
+    at_south = handled(engine, TOTALS.at_site(centre.name))
+    from_south = handled(office, FUEL.at_site("south"))
+    table = f'[links.north]\nrelay = "nats://relay:4222"\nsends = ["office/>"]\n{serves}\n'
+    await centre.apply(table + 'sites = ["north"]')
+    await centre.advance(30)
+    await office.publish(TOTALS, 1)
+    await engine.publish(FUEL, 2)
+    with contextlib.suppress(TransportTimeout):
+        await engine.call(door.at_site(centre.name), 3, timeout="5s")
+    await centre.until(lambda: at_north)
+    await centre.advance(10)
+    assert (len(at_south), len(from_south), len(opened)) == (0, 0, 0)
+    assert "the rules have no link for south" in str((await centre.status()).problems)
+
+    await centre.apply(table + 'sites = ["north", "south"]')
+    await centre.until(lambda: at_south and from_south, 300)
+
+
+@pytest.mark.parametrize(
+    ("table", "rotated"),
+    [
+        ('[links.south]\nsends = ["office/north/>"]', ["office/>"]),
+        ('[links.south]\nsends = ["office/>"]\nsites = ["west"]', ["office/>"]),
+        ('[links.south]\nsends = [">"]', []),
+    ],
+)
+async def test_a_route_that_one_site_loses_gets_new_keys_although_another_keeps_it(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, table: str, rotated: list[str]
+) -> None:
+    centre = simulated_mesh
+    for name in ("north", "south"):
+        await fleet(centre, name, routes=("office/>",))
+
+    async def rotations() -> int:
+        rows = (await centre.command("key ls --json")).json["epochs"]
+        return sum(row["epoch"] for row in rows if row["node"] == "read.logical.office.>")
+
+    relay = 'relay = "nats://relay:4222"'
+    rules = tmp_path / "rules.toml"
+    rules.write_text(f'[links.north]\nsends = ["office/>"]\n{relay}\n{table}\n{relay}')
+    planned = (await centre.command(f"plan {rules} --json")).json["rotates"]
+    await centre.apply(rules)
+    assert await rotations() == len(rotated)
+    assert set(rotated) <= set(planned)
+    await centre.apply(rules.read_text() + "\n# A later revision.")
+    assert await rotations() == len(rotated)
 
 
 async def invited_thief(centre: SimulatedMesh, token: Path, rules: str = "") -> SimulatedMesh:

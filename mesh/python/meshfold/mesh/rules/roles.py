@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from meshfold.core import escape_token
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.durations import duration_text
-from meshfold.mesh.protocol.link_table import LinkTable
+from meshfold.mesh.protocol.link_table import LinkTable, for_site
 from meshfold.mesh.protocol.replicas import member_of
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.rules.links import CARRYING, carrying_rights, link_phrases, serving_rights
@@ -114,6 +114,16 @@ class MeshRules:
     def link(self, name: str) -> LinkTable | None:
         """The table of `[links]` with a name."""
         return next((table for table in self.links if table.name == name), None)
+
+    def link_to(self, site: str, link: str) -> LinkTable | None:
+        """The table of the link that a site has joined. None if it is gone, or no longer names the site."""
+        table = self.link(link)
+        return table if table is not None and table.has(site) else None
+
+    def sent_to(self, site: str, link: str) -> tuple[str, ...]:
+        """The patterns of the routes that go to a site which has joined a link."""
+        table = self.link_to(site, link)
+        return () if table is None else for_site(table.leaving, site)
 
     def _links_of(self, node: str) -> tuple[LinkTable, ...]:
         return self.links if node.startswith(LINK_PREFIX) else ()

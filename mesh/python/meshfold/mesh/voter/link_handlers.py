@@ -108,6 +108,9 @@ class LinkHandlers:
     def _linked(self) -> list[LinkedSite]:
         return [site for site in self._registry.sites() if not site.removed_at]
 
+    def _is_in_rules(self, site: LinkedSite) -> bool:
+        return self._control.rules.current.link_to(site.name, site.link) is not None
+
     async def invite(self, sender: Identity, request: InviteSites) -> LinkToken:
         """Answer `link_invite`.
 
@@ -192,6 +195,7 @@ class LinkHandlers:
         async with self._changing:
             known = self._registry.site(name)
             if known is not None and known.card == application.card and not known.removed_at:
+                self._check_name(table, known)
                 return _row(known)
             token = self._registry.tokens().get(said.token_id.hex())
             is_valid = application.has_token(token_secret(issuer, said.token_id))
@@ -295,7 +299,7 @@ class LinkHandlers:
     async def problem(self) -> str:
         """Say why the links do not run; empty if they do."""
         sites = self._linked()
-        if lost := [site.name for site in sites if self._control.rules.current.link(site.link) is None]:
+        if lost := [site.name for site in sites if not self._is_in_rules(site)]:
             return f"the rules have no link for {_some(lost)}; put it back, or run `meshfold link rm`"
         if sites and await self.runner() is None:
             return (
@@ -328,7 +332,7 @@ class LinkHandlers:
             )
             for table in control.rules.current.links
         ]
-        return LinkPlan(version, len(nodes) > 1, links, self._linked())
+        return LinkPlan(version, len(nodes) > 1, links, list(filter(self._is_in_rules, self._linked())))
 
 
 def _some(names: list[str]) -> str:

@@ -21,6 +21,7 @@ from meshfold.mesh.voter.former_issuers import copies_of
 from meshfold.mesh.voter.grant_handlers import GrantHandlers
 from meshfold.mesh.voter.policy_rules import Path, lost_paths, topmost
 from meshfold.mesh.voter.renewal_terms import RENEWABLE, logged_terms
+from meshfold.mesh.voter.withdrawn_routes import WithdrawnRoutes
 from meshfold.security import Grant, Identity
 from meshfold.security.identity import SKEW_MS
 
@@ -65,6 +66,7 @@ class RuleGrants:
         self._control = control
         self._log = control.log
         self._grants = grants
+        self.withdrawn = WithdrawnRoutes(control.log, control.rules)
         self._following = asyncio.Lock()
         #: for which term, revision and late grants nothing differed
         self._followed = (0, 0, 0)
@@ -145,9 +147,12 @@ class RuleGrants:
         async with self._grants.revoking:
             differences = await self.differences(control.rules.current)
             hashes = {grant.hash for difference in differences for grant in difference.revoked}
-            if hashes:
+            revision = control.rules.revision.revision
+            paths = topmost([*rotated_paths(differences), *self.withdrawn.unrotated()])
+            if hashes or paths:
                 left = any(difference.revoked and not difference.kept for difference in differences)
                 gone = copies_of(self._log, hashes)
-                await control.policy_store.revoke_and_rotate(gone, rotated_paths(differences), members=left)
+                await control.policy_store.revoke_and_rotate(gone, paths, members=left)
+            await self.withdrawn.note_rotated(revision)
             for grant in (grant for difference in differences for grant in difference.unwanted):
                 await self._log.delete(RENEWABLE + grant.hash.hex())

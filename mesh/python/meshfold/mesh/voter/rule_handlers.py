@@ -39,6 +39,7 @@ from meshfold.mesh.rules.roles import date_text
 from meshfold.mesh.rules.verbs import spell
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.grant_handlers import GrantHandlers
+from meshfold.mesh.voter.policy_rules import topmost
 from meshfold.mesh.voter.rule_grants import RuleGrants, rotated_paths
 from meshfold.security import GrantBook, Identity
 from meshfold.security.epochs import DEPTH
@@ -166,9 +167,9 @@ class RuleHandlers:
             for name in members
             if (role := rules.publisher_under(name)) is not None
         ]
-        patterns = (
-            ".".join(path if len(path) == DEPTH else (*path, ">")) for path in rotated_paths(differences)
-        )
+        withdrawn = self._rule_grants.withdrawn.paths([self._rules.current], rules)
+        paths = topmost([*rotated_paths(differences), *withdrawn])
+        patterns = (".".join(path if len(path) == DEPTH else (*path, ">")) for path in paths)
         return RulesPlan(
             revision=self._rules.revision.revision,
             differs=rules.text != self._rules.revision.text,

@@ -12,7 +12,6 @@ from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.audit_log import AuditLog
 from meshfold.mesh.member.enrolment.link_grants import carries, selects
 from meshfold.mesh.protocol.call import NOTHING, Nothing
-from meshfold.mesh.protocol.link_table import for_site
 from meshfold.mesh.protocol.links import AskSite, LinkedSite, SignedRevocations, TellRevocations
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, SPANS, is_mirror, mirror_of
 from meshfold.mesh.protocol.vouchers import Keys, OpenVoucher, Vouch, Vouched
@@ -64,8 +63,9 @@ class SiteHandlers:
 
     def _leaving(self, site: LinkedSite | None) -> tuple[str, ...]:
         """Return the patterns of the routes that the rules send to a site."""
-        table = None if site is None or site.removed_at else self._control.rules.current.link(site.link)
-        return () if site is None or table is None else for_site(table.leaving, site.name)
+        if site is None or site.removed_at:
+            return ()
+        return self._control.rules.current.sent_to(site.name, site.link)
 
     def _recipient(self, sender: Identity, address: Address, name: str) -> LinkedSite:
         """Return a site that the sender may carry a route to."""
