@@ -169,6 +169,15 @@ async def test_no_node_joins_under_the_name_of_an_owner_that_others_publish_as(
     await mesh.start("line-7")
 
 
+@pytest.mark.mesh(rules='[roles.line]\npublishes = ["read.raw.line-7.>"]\n[nodes]\nline = ["ctl-1"]')
+async def test_the_name_of_an_owner_is_also_kept_free_if_its_routes_are_written_in_full(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    simulated_mesh.allow_failures()
+    with pytest.raises(MeshfoldError, match="would own line-7/>, where the role line publishes"):
+        await simulated_mesh.start("line-7")
+
+
 async def test_a_node_that_has_missed_the_news_of_its_role_is_told_again(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -71,9 +71,9 @@ class Role:
 
     def publishes_under(self, owner: str) -> bool:
         """Whether the role names this owner in `publishes` or `serves`."""
-        return any(
-            verb in ("publishes", "serves") and target.startswith(f"{owner}/") for verb, target in self.rights
-        )
+        targets = (target for verb, target in self.rights if verb in ("publishes", "serves"))
+        # In full, the owner follows the plane and the layer.
+        return any(target.startswith(f"{owner}/") or target.split(".")[2:3] == [owner] for target in targets)
 
     def capabilities(self, node: str) -> Iterator[Capability]:
         """What the role allows a node."""
