@@ -254,6 +254,28 @@ async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter(pl
     assert (await mesh.command("work ls --json")).json["tasks"][0]["counters"]["late"] == 1
 
 
+async def test_events_that_are_late_for_their_window_are_a_warning_also_after_a_restart(plant: Plant) -> None:
+    mesh = plant.mesh
+
+    def build(graph: Graph) -> None:
+        windows = graph.pipe(NUMBERS).window(
+            width="2s", aggregate=len, event_time=lambda second: second * 10**9
+        )
+        windows.into(RESULTS)
+
+    await plant.workers(singleton(build))
+    await plant.store([1, 5])
+    await plant.has([1])
+    assert not (await mesh.status()).warnings
+    await plant.store([2])
+    await mesh.advance(3)
+    (warning,) = (await mesh.status()).warnings
+    assert "sums/main: events dropped as late since the work was first declared: 1" in warning
+    await mesh.restart("w1")
+    await mesh.advance(5)
+    assert (await mesh.status()).warnings == [warning]
+
+
 async def test_events_that_expire_while_the_work_is_off_are_counted_and_shown(plant: Plant) -> None:
     mesh = plant.mesh
     await plant.workers(singleton(doubling()))

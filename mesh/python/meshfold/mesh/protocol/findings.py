@@ -210,17 +210,21 @@ def _of_losses(report: Report) -> Iterator[Problem]:
         yield Problem(ProblemKind.UNEXPLAINED, name, "", text, "see `meshfold audit flow`", "warning")
     for row in report.work:
         counters = Counter(row.counters)
+        task = f"{row.work}/{row.task}"
         losses = {
             "exceptions": counters["failed"],
             "events missed in the store": counters["missed"] - counters["recovered"],
             "commits lost": counters["lost_commits"],
         }
         if lost := ", ".join(f"{count} {what}" for what, count in losses.items() if count > 0):
-            task = f"{row.work}/{row.task}"
             text = f"{name}: {task}: {lost} since the work was first declared"
             yield Problem(
                 ProblemKind.TASKS, name, task, text, "read the logs of the nodes that ran it", "warning"
             )
+        if late := counters["late"]:
+            text = f"{name}: {task}: events dropped as late since the work was first declared: {late}"
+            fix = "to take such events, allow more `idle`, `disorder` or `grace`"
+            yield Problem(ProblemKind.TASKS, name, f"{task} late", text, fix, "warning")
     spans = Counter(report.spans)
     fates = {"not taken by the receiver": spans["failed"], "dropped": spans["dropped"]}
     if lost := ", ".join(f"{count} {fate}" for fate, count in fates.items() if count):
