@@ -171,3 +171,9 @@ def test_an_object_that_cannot_be_restored_is_named() -> None:
         graph.publish(orders, FIRST)
         with pytest.raises(WiringError, match="tuple_iterator cannot be restored"):
             operator.checkpoint()
+
+
+@pytest.mark.parametrize("operand", [len, "price"])
+def test_an_aggregate_refuses_what_is_no_expression(operand: Any) -> None:
+    with pytest.raises(WiringError, match="`of` must be an expression"):
+        sum_(of=operand)

@@ -431,6 +431,16 @@ class Aggregate(Generic[R_co]):
     by: Expr | None = None
     ties: bool = False
 
+    def __post_init__(self) -> None:
+        given: dict[str, object] = {"of": self.of, "by": self.by}
+        for name, operand in given.items():
+            if operand is not None and not isinstance(operand, Expr):
+                raise WiringError(
+                    f"`{name}` must be an expression, not {operand!r}",
+                    fix='pass one such as field("price"), or give the window a function as its `aggregate`',
+                    item=name,
+                )
+
     @property
     def form(self) -> dict[str, Any]:
         """The aggregate as plain JSON data. It does not say over how many events it is computed."""
@@ -553,7 +563,7 @@ def top(n: int, *, by: Expr = value, ties: bool = False) -> Ranking:
     :param ties: whether to add the values that have the same rank as the last of the `n`
     :raises WiringError: if `by` is not an expression; when the pipeline is installed, if `n` is below 1
     """
-    return Ranking("top", n, by=_rank(by), ties=ties)
+    return Ranking("top", n, by=by, ties=ties)
 
 
 def max_by(by: Expr) -> Choice:
@@ -568,7 +578,7 @@ def max_by(by: Expr) -> Choice:
     :param by: as for `top`
     :raises WiringError: if `by` is not an expression
     """
-    return Choice("max_by", 1, by=_rank(by))
+    return Choice("max_by", 1, by=by)
 
 
 def min_by(by: Expr) -> Choice:
@@ -579,10 +589,4 @@ def min_by(by: Expr) -> Choice:
     ...     list(mildest.blocking(timeout=0))
     [2.0]
     """
-    return Choice("min_by", 1, by=_rank(by))
-
-
-def _rank(by: object) -> Expr:
-    if not isinstance(by, Expr):
-        raise WiringError(f"{by!r} is not an expression", fix="use one such as field('price')", item="by")
-    return by
+    return Choice("min_by", 1, by=by)
