@@ -274,6 +274,19 @@ async def test_a_route_that_one_site_loses_gets_new_keys_although_another_keeps_
     assert await rotations() == len(rotated)
 
 
+async def test_a_plan_shows_whom_a_link_would_trust(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
+    await fleet(simulated_mesh, "north")
+    fingerprint = "5d" * 16
+    rules = tmp_path / "rules.toml"
+    rules.write_text(
+        f'[links.north]\nrelay = "nats://other:4222"\nblind = true\norigins.oslo = "{fingerprint}"'
+    )
+    plan = (await simulated_mesh.command(f"plan {rules}")).out
+    assert f"knows the site oslo by the fingerprint {fingerprint}" in plan
+    assert "meets north at nats://other:4222" in plan
+    assert "is blind to what it carries for north" in plan
+
+
 async def invited_thief(centre: SimulatedMesh, token: Path, rules: str = "") -> SimulatedMesh:
     """Return a site that has not joined yet, and write a token for many."""
     await fleet(centre, "north")

@@ -53,3 +53,9 @@ def link_phrases(table: LinkTable) -> Iterator[str]:
     yield from (f"accepts {spell(pattern)} from {sites}" for pattern in table.entering)
     yield from (f"serves {spell(pattern)} for {sites}" for pattern in table.serves)
     yield from (f"sends the payloads of {spell(pattern)} to {sites}" for pattern in table.payloads)
+    for origin, fingerprint in table.origins.items():
+        yield f"knows the site {origin} by the fingerprint {fingerprint}"
+    if table.relay:
+        yield f"meets {sites} at {table.relay}"
+    if table.blind:
+        yield f"is blind to what it carries for {sites}"
