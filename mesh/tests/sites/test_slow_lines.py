@@ -126,6 +126,21 @@ def test_control_messages_take_a_fifth_of_a_budget_at_most_and_events_the_rest()
         assert not line.centre.journal.totals.away
 
 
+def test_small_events_of_many_routes_arrive_one_by_one_on_a_small_budget() -> None:
+    with closing(TimedLine(Rules())) as line:
+        line.edge.rules = Rules(budget=Budget.parse("232B/s"))
+        line.edge.restart()
+        line.edge.publish("pictures", PICTURE_BYTES)
+        for route in range(24):
+            line.edge.publish(f"probe-{route}", 1000)
+        arrived = 0
+        for _ in range(4):
+            before = arrived
+            line.run(30)
+            arrived = sum(map(line.arrived, line.edge.published))
+            assert arrived > before
+
+
 def test_a_step_of_the_wall_clock_gives_nothing_up() -> None:
     with closing(TimedLine(Rules(keep_s=3600))) as line:
         line.is_up = False

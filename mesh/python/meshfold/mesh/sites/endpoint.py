@@ -297,6 +297,9 @@ class Endpoint:
             if piece is None:
                 continue
             line.send(piece, now)
+            if isinstance(source, LaneSender) and source.keeps_turn:
+                turns.appendleft(source)
+                continue
             turns.append(source)
             if isinstance(source, LaneSender):
                 senders[source.lane.route] = senders.pop(source.lane.route)

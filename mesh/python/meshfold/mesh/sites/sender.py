@@ -39,6 +39,8 @@ QUIET_INTERVALS: Final = 2
 OFFER_BYTES: Final = 32 * 1024
 #: Gaps that newest first leaves behind. With so many it fills the last one before it goes on.
 GAPS_MAX: Final = 64
+#: A lane keeps its turn while its parcel lacks no more than this.
+REST_BYTES_MAX: Final = 4096
 
 
 class _Flight(NamedTuple):
@@ -119,6 +121,12 @@ class LaneSender:
         """Whether events wait for the answer to the next offer."""
         lane = self.lane
         return self._offers.parcels > 0 if self._open else lane.theirs != lane.head and not lane.refused
+
+    @property
+    def keeps_turn(self) -> bool:
+        """Whether little is left of a parcel. If many lanes took turns with such rests, all would arrive as late as the last."""
+        leaving = self._leaving
+        return leaving is not None and len(leaving.data) - leaving.offset <= REST_BYTES_MAX
 
     def is_offer_due(self, mono_ms: int) -> bool:
         """Return whether to send an offer. A statement costs as much as two small events, so a trickle gets few."""
