@@ -17,8 +17,6 @@ import typer
 from machines import Machine, wait_for
 from meshfold.ops.cli.app import app
 
-pytestmark = pytest.mark.soak
-
 
 def commands(group: Any = None, before: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Return every command with its full name."""
@@ -56,6 +54,7 @@ def test_every_option_of_every_command_says_what_it_is_for(words: tuple[str, ...
             assert getattr(parameter, "help", None), f"{' '.join(words)}: {parameter.name}"
 
 
+@pytest.mark.soak
 def test_help_is_plain_without_colour_and_names_every_command() -> None:
     found = subprocess.run(
         [sys.executable, "-m", "meshfold", "--help"],
@@ -69,6 +68,7 @@ def test_help_is_plain_without_colour_and_names_every_command() -> None:
         assert words[0] in found.stdout
 
 
+@pytest.mark.soak
 def test_a_shell_completes_commands_and_options(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "machine")
     for shell, sign in (("bash", "complete "), ("zsh", "#compdef"), ("fish", "complete ")):
@@ -113,6 +113,8 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "status": (lambda m: [], ("nodes", "groups", "problems")),
     "top": (lambda m: [], ("routes",)),
     "why": (lambda m: [latest(m)], ("event", "causes")),
+    "effects": (lambda m: [latest(m)], ("event", "effects")),
+    "exceptions": (lambda m: [], ("nodes",)),
     "doctor": (lambda m: [], ("checks",)),
     "expiry": (lambda m: [], ("ends",)),
     "version": (lambda m: [], ("meshfold", "native", "server", "protocol")),
@@ -140,6 +142,7 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "restore": (lambda m: ["saved", "--dir", "new", "--key-file", "state/root.key"], ("voter", "restored")),
     "service install": (lambda m: ["--dir", "other", "--user", "root", "--out", "."], ("units",)),
     "new app": (lambda m: [], ("files",)),
+    "new gateway": (lambda m: [], ("files",)),
     "invite": (lambda m: ["somebody"], ("mesh", "node", "id", "token")),
     "join": (lambda m: ["--dir", "second", "--token-file", _token(m)], ("mesh", "node", "id")),
     "node ls": (lambda m: [], ("nodes",)),
@@ -198,6 +201,7 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "key shred",
         "network check",
         "network import",
+        "network probe",
         "network run",
         "network show",
         "network watch",
@@ -222,6 +226,7 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "reader show",
         "reader skip",
         "recover",
+        "route export",
         "route keep",
         "route purge",
         "work discard",
@@ -297,18 +302,21 @@ def test_whoever_holds_no_grant_is_told_which_one_and_gets_exit_code_three(mesh:
         assert len(answer.stderr.strip().splitlines()) == 1, answer.stderr
 
 
+@pytest.mark.soak
 def test_a_decision_about_a_life_that_is_none_is_refused(mesh: Machine) -> None:
     answer = mesh.meshfold("node", "decide", "edge", "not-a-life")
     assert answer.returncode in (1, 2), answer.stderr
     assert len(answer.stderr.strip().splitlines()) == 1
 
 
+@pytest.mark.soak
 def test_schema_is_json_schema_and_names_every_setting(mesh: Machine) -> None:
     document = json.loads(mesh.meshfold("schema").stdout)
     assert document["$schema"].startswith("https://json-schema.org/")
     assert "node" in document["$defs"]["Settings"]["properties"]
 
 
+@pytest.mark.soak
 def test_a_reader_that_goes_away_is_no_failure(mesh: Machine) -> None:
     """As in `meshfold route watch ... | head -1`."""
     command = f"{shlex.quote(sys.executable)} -m meshfold route watch edge/host/cpu --json"
@@ -357,6 +365,7 @@ def test_up_whose_output_nobody_takes_drains_and_ends_well(tmp_path: Path) -> No
         assert "Traceback" not in answer.stderr
 
 
+@pytest.mark.soak
 def test_lines_of_stdin_are_published_as_they_come_and_a_bad_one_is_named(mesh: Machine) -> None:
     script = (
         "printf '1.5\\n2.5\\nx\\n4.5\\n' | %s -m meshfold route publish operator/notes/level - --schema float"
@@ -372,12 +381,14 @@ def test_lines_of_stdin_are_published_as_they_come_and_a_bad_one_is_named(mesh: 
     assert len(answer.stderr.strip().splitlines()) == 1
 
 
+@pytest.mark.soak
 def test_publishing_on_a_route_of_another_is_exit_code_three(mesh: Machine) -> None:
     answer = mesh.meshfold("route", "publish", "edge/host/cpu", "1")
     assert answer.returncode == 3
     assert "OWN" in answer.stderr
 
 
+@pytest.mark.soak
 def test_any_query_is_asked_by_its_name_of_one_node_or_of_all(mesh: Machine) -> None:
     one = mesh.ask("query", "describe", "route=edge/host/cpu", "--node", "edge")
     assert {row["row"] for row in one["rows"]} >= {"RouteRow", "EdgeRow"}
