@@ -111,3 +111,6 @@ async def test_stored_routes_are_listed_and_exported_while_their_owner_is_off(
         {"time": f"2029-12-{24 + number}T00:00:00.000000000Z", "key": "truck", "km": number}
         for number in (1, 2)
     ]
+    whole = tmp_path / "all.csv"
+    result = await simulated_mesh.command(f"route export {TRIPS.text} {whole} --json")
+    assert result.json == {"path": str(whole), "events": 3, "gaps": []}
