@@ -380,3 +380,27 @@ def test_a_forked_child_gives_ids_of_its_own() -> None:
     assert (ours.seq, ours.incarnation) == (4, graph.incarnation)
     assert theirs != ours.id
     assert incarnation != ours.incarnation.hex()
+
+
+class Terse(msgspec.Struct, omit_defaults=True):
+    unit: str = "bar"
+
+
+class Sparse(msgspec.Struct, omit_defaults=True):
+    bar: float
+    next: Sparse | None = None
+
+
+@dataclass
+class Gauges:
+    by_name: dict[str, list[Terse | None]]
+
+
+@pytest.mark.parametrize("of", [Terse, Gauges, tuple[int, Terse]])
+def test_a_struct_that_omits_a_default_is_refused_because_a_table_would_show_null(of: Any) -> None:
+    with pytest.raises(SchemaMismatch, match=r"Terse\.unit"):
+        Schema.of(of)
+
+
+def test_a_struct_may_omit_none() -> None:
+    assert Schema.of(Sparse).encode(Sparse(1.5)) == b'{"bar":1.5}'

@@ -114,7 +114,7 @@ class Image(msgspec.Struct, frozen=True):
         return left + x * across, top + y * down
 
 
-class Box(msgspec.Struct, frozen=True, omit_defaults=True):
+class Box(msgspec.Struct, frozen=True):
     """Something in a picture, in the pixels of the picture before it was cut or scaled.
 
     :param points: its landmarks or outline, as (x, y)

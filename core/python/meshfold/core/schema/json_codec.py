@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, get_args, get_type_hints, is_typeddict
 
 import msgspec
@@ -103,7 +103,7 @@ class JsonCodec:
 def json_codec(of: Any) -> Codec:
     """Make the codec of a type. pydantic encodes the types that have one of its models, and msgspec all other types.
 
-    :raises SchemaMismatch: if the type has no JSON form
+    :raises SchemaMismatch: if the type has no JSON form, or one that lacks a field
     """
     if _has_model(of, set()):
         return _pydantic(of)
@@ -117,7 +117,29 @@ def json_codec(of: Any) -> Codec:
             expected="a structured type",
             found=repr(of),
         ) from None
+    if omitted := list(_omitted_defaults(msgspec.inspect.type_info(of), set())):
+        raise SchemaMismatch(
+            f"{', '.join(omitted[:8])} would be left out of the JSON, and be null in tables and exports",
+            fix="remove omit_defaults=True, or use None as the default",
+            expected="fields that are written",
+            found=repr(of),
+        )
     return JsonCodec(of, shape, _ENCODER.encode, decoder.decode, _builtins, exact_type(of))
+
+
+def _omitted_defaults(part: object, seen: set[int]) -> Iterator[str]:
+    """Yield the fields with a default other than None that `omit_defaults` leaves out, in a part of a `type_info`."""
+    if id(part) in seen:
+        return
+    seen.add(id(part))
+    if isinstance(part, msgspec.inspect.StructType) and part.cls.__struct_config__.omit_defaults:
+        for field in msgspec.structs.fields(part.cls):
+            if not (field.required or field.default is None or field.default is msgspec.UNSET):
+                yield f"{part.cls.__name__}.{field.name}"
+    if isinstance(part, msgspec.inspect.Type | msgspec.inspect.Field):
+        part = msgspec.structs.astuple(part)
+    for inner in part if isinstance(part, tuple) else ():
+        yield from _omitted_defaults(inner, seen)
 
 
 def untyped_json(shape: dict[str, Any]) -> Codec:
