@@ -8,6 +8,7 @@ import json
 import random
 import shutil
 import socket
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -143,6 +144,27 @@ async def test_an_end_says_what_its_login_at_the_relay_lacks(
                 await eventually(lambda: sites.status(folder_of(oslo, bergen)).state == "current")
     finally:
         relay.stop()
+
+
+async def test_a_token_cannot_lead_the_password_to_another_relay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
+    login = Login(user="bergen", password=MARKER.decode())
+    options = ("--user", "bergen", "--pass", MARKER.decode())
+    with relay_server(tmp_path, *options) as ours, relay_server(tmp_path, *options) as theirs:
+        async with pair(tmp_path, ours) as (oslo, bergen), site(tmp_path, "molde") as molde:
+            to_oslo = partial(sites.status, folder_of(bergen, oslo))
+            to_molde = partial(sites.status, folder_of(bergen, molde))
+            async with end(oslo, login=login), end(bergen, login=login):
+                await eventually(lambda: to_oslo().state == "current")
+            await connect(molde, bergen, theirs)
+            async with end(oslo, login=login), end(bergen, login=login):
+                await eventually(lambda: "[links.molde]" in to_molde().problems.get("relay", ""))
+                await eventually(lambda: "[links.oslo]" in to_oslo().problems.get("relay", ""))
+                await declare(bergen, "oslo", table_of(RULES, relay=ours))
+                await eventually(lambda: to_oslo().state == "current" and not to_oslo().problems)
+                assert "[links.molde]" in to_molde().problems["relay"]
 
 
 async def test_an_end_runs_on_a_joined_node_and_every_voter_opens_its_vouchers(

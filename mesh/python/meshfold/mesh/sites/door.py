@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, WiringError
 from meshfold.core.logs import get_logger
-from meshfold.mesh.protocol.links import LINK_ADMIT, AdmitSite, LinkedSite, PlannedLink
+from meshfold.mesh.protocol.link_table import LinkTable
+from meshfold.mesh.protocol.links import LINK_ADMIT, AdmitSite, LinkedSite, LinkPlan, PlannedLink
 from meshfold.mesh.sites.link import RETRY_S
 from meshfold.mesh.sites.listener import serve
 from meshfold.mesh.sites.parts import Parts
@@ -17,7 +18,7 @@ from meshfold.mesh.sites.relay_access import RelayAccess
 from meshfold.mesh.sites.relay_connection import RelayConnection, caller
 from meshfold.security.tunnel import Application, Card, LinkKey, read_application
 
-__all__ = ("Door", "DoorPlan")
+__all__ = ("Door", "DoorPlan", "trusted_relays")
 
 #: Sites that wait for the voters' decision at once. Others say hello again.
 ADMITTING_MAX: Final = 16
@@ -36,15 +37,31 @@ class DoorPlan(NamedTuple):
     ours: Card
     #: the card of the site that this one has joined; None if others join here
     theirs: Card | None
+    #: whether the site's password or token for relays may be sent there
+    is_trusted: bool
 
     @classmethod
-    def of(cls, link: PlannedLink, site: LinkedSite | None) -> DoorPlan:
-        """Return the door of a site. None stands for one that is still to join."""
+    def of(cls, link: PlannedLink, site: LinkedSite | None, trusted: Collection[str]) -> DoorPlan:
+        """Return the door of a site. None stands for one that is still to join.
+
+        :param trusted: from `trusted_relays`
+        """
         table = link.table
-        has_joined = site is not None and bool(site.application)
-        url = table.relay or (site.relay if site is not None else "")
-        url = f"nats://{table.listen}" if table.listen else url
-        return cls(table.name, url, table.listen, link.card, site.card if site and has_joined else None)
+        theirs = site.card if site is not None and site.application else None
+        url = _own_url(table) or (site.relay if site is not None else "")
+        return cls(table.name, url, table.listen, link.card, theirs, url in trusted)
+
+
+def _own_url(table: LinkTable) -> str:
+    return f"nats://{table.listen}" if table.listen else table.relay
+
+
+def trusted_relays(plan: LinkPlan) -> set[str]:
+    """Return the relays that our own rules name, or the only one that we use. Another site could name any in its token."""
+    own = {link.table.name: _own_url(link.table) for link in plan.links}
+    named = set(own.values()) - {""}
+    used = named | {site.relay for site in plan.sites if own.get(site.link) == ""}
+    return used if len(used) == 1 else named
 
 
 class Door:
@@ -99,6 +116,8 @@ class Door:
             self.scope.report(subject, f"the {subject} of the link {self._plan.link}: {problem}")
 
     async def _connect(self, access: RelayAccess) -> None:
+        if not self._plan.is_trusted:
+            access = access.withholding(f'add relay = "{self._plan.url}" to [links.{self._plan.link}]')
         try:
             await self.relay.run(self._plan.url, access, partial(self._note, "relay"))
         except ConfigError as error:

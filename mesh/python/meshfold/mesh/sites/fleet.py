@@ -17,7 +17,7 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.protocol.link_summary import LinkSummary, summary_of
 from meshfold.mesh.protocol.links import LinkPlan
 from meshfold.mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, CheckStream, ListedRoute, SoughtEntry
-from meshfold.mesh.sites.door import Door, DoorPlan
+from meshfold.mesh.sites.door import Door, DoorPlan, trusted_relays
 from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold.mesh.sites.importer import LaneImporter
 from meshfold.mesh.sites.journal import open_journal
@@ -80,11 +80,14 @@ class LinkFleet:
             for site in plan.sites
             if site.link in tables
         }
-        doors = {DoorPlan.of(link, None): link.seed for link in plan.links if link.invites}
-        doors |= {DoorPlan.of(*planned): planned.link.seed for planned in wanted.values()}
-        for name in [name for name, kept in self._kept.items() if wanted.get(name) != kept.planned]:
-            await self._kept.pop(name).scope.close()
-            self._failures.pop(name, None)
+        trusted = trusted_relays(plan)
+        door_of = {name: DoorPlan.of(*planned, trusted) for name, planned in wanted.items()}
+        doors = {DoorPlan.of(link, None, trusted): link.seed for link in plan.links if link.invites}
+        doors |= {door_of[name]: planned.link.seed for name, planned in wanted.items()}
+        for name, kept in list(self._kept.items()):
+            if wanted.get(name) != kept.planned or door_of[name] != kept.door:
+                await self._kept.pop(name).scope.close()
+                self._failures.pop(name, None)
         for door_plan in [door_plan for door_plan in self._doors if door_plan not in doors]:
             await self._doors.pop(door_plan).scope.close()
         for door_plan, seed in doors.items():
@@ -100,8 +103,8 @@ class LinkFleet:
                 )
         for name, planned in wanted.items():
             if name not in self._kept:
-                door = self._doors[DoorPlan.of(*planned)]
-                kept = self._kept[name] = _Kept(planned, DoorPlan.of(*planned), door.scope.child(name))
+                door = self._doors[door_of[name]]
+                kept = self._kept[name] = _Kept(planned, door_of[name], door.scope.child(name))
                 kept.scope.every("running", RETRY_S, partial(self._run, kept))
 
     def _show_door_problems(self) -> None:

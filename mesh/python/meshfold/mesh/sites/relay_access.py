@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Self
 from urllib.parse import urlsplit
@@ -65,6 +65,8 @@ class RelayAccess:
     login: Login = field(default_factory=Login)
     #: `http://[USER:PASSWORD@]HOST:PORT`
     proxy: str | None = field(default=None, repr=False)
+    #: what to do if the relay refuses the login
+    fix: str = f"name a valid one in {PREFIX}CREDS, or in {PREFIX}USER and {PREFIX}PASSWORD"
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] = os.environ) -> Self:
@@ -89,3 +91,10 @@ class RelayAccess:
         """Return the login. It trusts the system's authorities if a URL asks for TLS and no file is named."""
         wants_tls = any(url.startswith(("tls:", "wss:")) for url in urls)
         return self.login.over(TlsFiles()) if wants_tls and self.login.tls is None else self.login
+
+    def withholding(self, how_to_trust: str) -> Self:
+        """Return the access without its password or token, which a relay could keep and use at another."""
+        if self.login.password is None and self.login.token is None:
+            return self
+        fix = f"your login was not sent, because only a token names this relay. If it may have it, {how_to_trust}"
+        return replace(self, login=Login(tls=self.login.tls), fix=fix)

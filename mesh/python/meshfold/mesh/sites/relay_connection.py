@@ -39,9 +39,6 @@ RETRY_S_MIN: Final = 0.25
 RETRY_S_MAX: Final = 60.0
 SUBJECTS_DENIED: Final = "its login must be allowed to publish and subscribe to mflink.>"
 _LOST: Final = "the connection is lost"
-LOGIN_FIX: Final = (
-    "name a valid one in MESHFOLD_RELAY_CREDS, or in MESHFOLD_RELAY_USER and MESHFOLD_RELAY_PASSWORD"
-)
 
 
 def _name(card: Card, size_bytes: int) -> str:
@@ -171,7 +168,7 @@ class RelayConnection:
                 self._note(self._problem)
                 return True
         except TransportClosed as error:
-            self._note(f"{error.what}; {LOGIN_FIX if error.fields.get('login') else 'does it run?'}")
+            self._note(f"{error.what}; {access.fix if error.fields.get('login') else 'does it run?'}")
         except (ConfigError, TransportTimeout) as error:
             is_tls = error.fields.get("item") == "tls"
             self._note(f"{error.what}; a private CA goes into MESHFOLD_RELAY_CA" if is_tls else str(error))
