@@ -16,8 +16,9 @@ from meshfold.security.policy_record import GRACE_MS_MAX, GRACE_MS_MIN
 
 __all__ = ("SavedKeys", "check_grace")
 
-#: The time is saved so often in a grace period. After a crash the period ends that much earlier.
-SAVES: Final = 30
+#: The time is saved so often in a grace period. After a crash the period ends that much earlier. Each save costs ext4
+#: about nine blocks, which matters on the flash of a slow sensor.
+SAVES: Final = 12
 
 
 def check_grace(seconds: float) -> int:
