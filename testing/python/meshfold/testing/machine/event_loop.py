@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import contextvars
 import errno
-import itertools
 import sys
 import traceback
 import weakref
@@ -40,7 +39,7 @@ class _Task(asyncio.Task[Any]):
     def __new__(cls, *arguments: Any, **options: Any) -> Self:
         loop = options["loop"]
         task = super().__new__(cls)
-        task._number = next(loop.task_numbers)
+        task._number = next(loop.process.world.task_numbers)
         loop.tasks[task._number] = task
         return task
 
@@ -68,7 +67,6 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
         asyncio.BaseEventLoop.__init__(self)
         Runner.__init__(self, process)
         process.loops[self] = None
-        self.task_numbers = itertools.count()
         #: all that still exist, also those that have ended
         self.tasks = weakref.WeakValueDictionary[int, asyncio.Task[Any]]()
         #: how many turns it has had, and how many of its timers are set

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import IO, TYPE_CHECKING, Any, Final, TextIO
@@ -32,6 +33,8 @@ class World:
     on_failure: Callable[[str, str], None]
     #: all that were ever started
     processes: list[Process] = field(default_factory=list["Process"])
+    #: the hashes of tasks. asyncio keeps the tasks of all loops in one set, which is slow if hashes are equal
+    task_numbers: Iterator[int] = field(default_factory=itertools.count)
     #: who has last locked the file with this descriptor
     file_locks: dict[int, Process] = field(default_factory=dict[int, "Process"])
     #: the file that was last locked with this descriptor

@@ -45,6 +45,7 @@ _UNCHANGED: Final = ("_thread", "_queue", "_signal", "posix", fork.__name__)
 #: Packages whose global locks stay real, because they are held only for a moment, also by threads outside the simulation.
 _OWN_LOCKS: Final = {*sys.stdlib_module_names, "meshfold"}
 _REAL_STRFTIME: Final = time.strftime
+_REAL_ALL_TASKS: Final = asyncio.all_tasks
 
 
 def _monotonic(process: Process) -> float:
@@ -85,6 +86,12 @@ def _reentrant_lock(process: Process) -> Any:
     return vars(threading)["_PyRLock"]()
 
 
+def _all_tasks(process: Process, loop: Any = None) -> set[asyncio.Task[Any]]:
+    """asyncio would look at the tasks of all loops each time that one loop ends."""
+    loop = loop or asyncio.get_running_loop()
+    return set(loop.unfinished_tasks()) if isinstance(loop, EventLoop) else _REAL_ALL_TASKS(loop)
+
+
 #: Each real function, and the one that takes the calling process and then the same arguments.
 _FUNCTIONS: Final[dict[Any, Callable[..., Any]]] = {
     time.time: lambda process: process.machine.wall_ns() / 1e9,
@@ -104,6 +111,7 @@ _FUNCTIONS: Final[dict[Any, Callable[..., Any]]] = {
     os.getpid: lambda process: PROCESS_ID,
     socket.gethostname: lambda process: process.machine.name,
     asyncio.new_event_loop: EventLoop,
+    asyncio.all_tasks: _all_tasks,
     threading.RLock: _reentrant_lock,
     os.fsync: disk.sync_file,
     getattr(os, "fdatasync", os.fsync): disk.sync_file,
