@@ -48,7 +48,9 @@ test-slow: bootstrap
 
 soak: bootstrap
 	echo 'soak: long tests'
-	$(PYTEST) $(PARALLEL) -m soak $(ARGS)
+	$(PYTEST) $(PARALLEL) -m soak --ignore testing/tests/life $(ARGS)
+	echo 'soak: twenty lives of three years'
+	$(PYTEST) -n auto --dist worksteal -m soak testing/tests/life $(ARGS)
 	echo 'soak: five minutes of chaos'
 	$(BIN)/python tools/chaos.py --minutes 5 --seed 1
 	echo 'soak: two minutes of chaos for durable routes'
