@@ -85,7 +85,7 @@ async def _write_rows(world: World, node: Node, consumer: str, site: str | None)
     async def insert(event: Event[Reading]) -> None:
         reading = event.value
         world.history.reads.append(Read(world.now(), node.name, reading.number))
-        await world.call_service(consumer, reading.number)
+        await world.call_service(consumer, reading)
         world.history.handled.append(Handled(world.now(), consumer, reading.number, reading.grams))
 
     readings = READINGS[world.releases[node.name].schema]

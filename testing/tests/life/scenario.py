@@ -19,6 +19,7 @@ from testing.tests.life.model.violation import Violation
 from testing.tests.life.plan import Plan
 from testing.tests.life.plant import Plant, Stuck, voters_of
 from testing.tests.life.rules import plant_rules
+from testing.tests.life.world import OWN_ERROR
 
 #: The actions of a round begin within so many seconds.
 OVERLAP_S: Final = 4.0
@@ -26,8 +27,6 @@ OVERLAP_S: Final = 4.0
 QUIET_S: Final = 1.0
 #: The last commits follow the last event by some seconds. So a file that grows is measured up to so many times.
 QUIET_MEASURES: Final = 12
-#: The error that the plant's own handlers raise on purpose.
-OWN_ERROR: Final = "the database is down"
 
 
 @dataclass(frozen=True)

@@ -134,7 +134,7 @@ class Worker:
         async with queue.consumer(prefetch=self._release.prefetch) as consumer:
             async for job in consumer:
                 with contextlib.suppress(ConnectionError), job:
-                    await self._world.call_service(QUEUE, job.value.number)
+                    await self._world.call_service(QUEUE, job.value)
                     job.ack(Result(job.value.number, job.value.grams))
 
     async def _control(self) -> None:

@@ -10,13 +10,17 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from testing.tests.life.model.history import QUEUE, SUMMARIES, TOTALS, Failed, History
-from testing.tests.life.records import Version
+from testing.tests.life.records import Reading, Version
 
 #: A part of the plant that is no consumer.
 CONTROL: Final = "setpoint"
 KILNS: Final = ("north", "south", "east", "west")
 #: Seconds after which an app looks again, or tries again.
 POLL_S: Final = 1.0
+#: The error that the plant's own handlers raise on purpose.
+OWN_ERROR: Final = "the database is down"
+#: What follows it: a file name that is not UTF-8, control characters, and placeholders.
+AWKWARD_TEXT: Final = "caf\udce9.csv\r\n\t%s {0}"
 
 
 @dataclass(frozen=True)
@@ -95,8 +99,8 @@ class World:
     #: the number of each reading, by the id of its event
     numbers: dict[str, int] = field(default_factory=dict)
 
-    async def call_service(self, consumer: str, reading: int) -> None:
-        """Do for a reading what a handler does outside of the mesh.
+    async def call_service(self, consumer: str, reading: Reading) -> None:
+        """Do for a reading what a handler does outside of the mesh. A call that fails leaves the reading spoiled.
 
         :raises ConnectionError: if the service is down, or refuses the reading
         """
@@ -105,6 +109,7 @@ class World:
             await asyncio.sleep(POLL_S)
         if service.delay_s:
             await asyncio.sleep(service.delay_s)
-        if service.down or reading in service.refuses:
-            self.history.failed.append(Failed(self.now(), consumer, reading))
-            raise ConnectionError("the database is down")
+        if service.down or reading.number in service.refuses:
+            self.history.failed.append(Failed(self.now(), consumer, reading.number))
+            reading.weight = 0.0
+            raise ConnectionError(f"{OWN_ERROR}: {AWKWARD_TEXT}")
