@@ -190,13 +190,20 @@ class Plant:
         name: str,
         *,
         shows: str | None = None,
+        warns: bool = False,
         halts: tuple[str, ...] = (),
         leaves: tuple[str, ...] = (),
         may_end: tuple[str, ...] = (),
     ) -> Iterator[None]:
         """Declare that the plant is disturbed while a block runs. See `Trouble` for the parameters."""
         trouble = Trouble(
-            self.mesh.elapsed_s, name=name, shows=shows, halts=halts, leaves=leaves, may_end=may_end
+            self.mesh.elapsed_s,
+            name=name,
+            shows=shows,
+            warns=warns,
+            halts=halts,
+            leaves=leaves,
+            may_end=may_end,
         )
         self.history.troubles.append(trouble)
         try:
@@ -256,7 +263,8 @@ class Plant:
         except CommandFailed as error:
             seen = StatusSeen(asked_at, self.mesh.elapsed_s, (str(error),), answered=False)
         else:
-            seen = StatusSeen(asked_at, self.mesh.elapsed_s, (*status.problems, *status.silent))
+            problems = (*status.problems, *status.silent)
+            seen = StatusSeen(asked_at, self.mesh.elapsed_s, problems, warnings=tuple(status.warnings))
         self.history.statuses.append(seen)
         self.mesh.note(f"status: {' | '.join(seen.problems) or 'clean'}")
         return not seen.problems

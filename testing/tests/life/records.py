@@ -101,6 +101,7 @@ READINGS: Final[dict[Version, Route[Any]]] = {
 FOREIGN_READINGS: Final = route(LINE, "kiln", "reading", schema=Schema.float())
 LIMITS: Final = route(LINE, "kiln", "limit", schema=Schema.of(Limit, name="limit"))
 SETPOINT: Final = WriteBinding.logical(LINE, "kiln", "setpoint", schema=Schema.of(Setpoint, name="setpoint"))
+COUNTS: Final = route(LINE, "results", "counts", layer="internal", schema=Schema.int())
 UNJOINED: Final = route(LINE, "results", "unjoined", layer="internal", schema=_RESULT)
 
 

@@ -115,6 +115,9 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     "a former leader wrote: setpoint": lambda history: history.writes.append(Written(36, "a", 1, 3)),
     "written twice: setpoint": lambda history: history.writes.append(Written(36, "b", 2, 2)),
     "not in status: cut": lambda history: history.statuses.append(StatusSeen(26, 27, ("something else",))),
+    "not in status: late": lambda history: history.troubles.append(
+        Trouble(12, 28, name="late", shows="gw", warns=True)
+    ),
     "status not clean: status": lambda history: history.statuses.append(
         StatusSeen(74, 75, ("gw is silent",))
     ),

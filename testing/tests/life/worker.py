@@ -20,6 +20,7 @@ from meshfold.mesh import Node, Work, WorkQueue
 from testing.tests.life.gateway import KEEP_BYTES
 from testing.tests.life.model.history import ALARMS, QUEUE, SUMMARIES, TOTALS, Led
 from testing.tests.life.records import (
+    COUNTS,
     LIMITS,
     READINGS,
     SETPOINT,
@@ -43,6 +44,8 @@ STATE_BYTES: Final = 1 << 20
 PARTITIONS: Final = 2
 #: Seconds between two setpoints.
 WRITE_S: Final = 2.0
+#: Seconds for which a window of time waits for a silent gateway.
+IDLE_S: Final = 5.0
 
 
 def _with_limit(result: Result, limit: Limit | None) -> Result:
@@ -96,6 +99,9 @@ class Worker:
         if self._release.has_alarms:
             alarms = graph.pipe(self._readings).map(lambda reading: Result(reading.number, reading.grams))
             alarms.into(results_of(ALARMS), name="alarms")
+        if self._release.has_counts:
+            counts = graph.pipe(self._readings).window(width="2s", aggregate=len, idle=IDLE_S)
+            counts.into(COUNTS, name="counts")
 
     def _summarise(self, window: tuple[Reading, ...]) -> Result:
         if self._world.function_s:

@@ -32,6 +32,8 @@ class Release:
     revision: int = 1
     #: whether the singleton has a second output
     has_alarms: bool = False
+    #: whether the singleton also counts the readings in windows of time
+    has_counts: bool = False
     #: whether the partitions have a second input
     totals_join: bool = False
     #: changes the partition of a kiln

@@ -17,7 +17,7 @@ from testing.tests.life.model.recovery import REPETITIONS
 from testing.tests.life.model.violation import CATCH_UP_S
 from testing.tests.life.plant import OFFICE, Plant
 from testing.tests.life.records import FOREIGN_READINGS, READINGS
-from testing.tests.life.worker import JOB_LEASE_S, JOB_RETRIES, LEASE_S
+from testing.tests.life.worker import IDLE_S, JOB_LEASE_S, JOB_RETRIES, LEASE_S
 
 #: Seconds for which the manual lets a handler take, before that is a fault.
 HANGS_S: Final = 60.0
@@ -244,6 +244,18 @@ async def events_of_a_new_run_expire(plant: Plant, dice: Random) -> None:
         await plant.restart(*plant.gateways)
         await _overflow_the_store(plant, dice)
     await _take_note_of_the_loss(plant)
+
+
+async def events_come_late(plant: Plant, dice: Random) -> None:
+    """A gateway is cut off for longer than the windows wait. Sometimes the worker restarts after it has dropped the readings."""
+    with plant.trouble("cut"), plant.mesh.cut(dice.choice(plant.gateways)):
+        await plant.mesh.advance(dice.uniform(3, 5) * IDLE_S)
+    await plant.catch_up()
+    if dice.random() < 0.5:
+        await plant.restart(*plant.workers, kill=dice.random() < 0.5)
+        await plant.catch_up()
+    with plant.trouble("events were late", shows="as late", warns=True):
+        await until_it_shows(plant)
 
 
 async def new_limit(plant: Plant, dice: Random) -> None:

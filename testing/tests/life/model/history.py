@@ -126,6 +126,8 @@ class Trouble(Period):
     name: str
     #: a word that `status` must say if the trouble lasts. Empty: any problem will do. None: it need not show
     shows: str | None = None
+    #: whether it is a warning that must say that word, and not a problem
+    warns: bool = False
     #: the gateways that cannot record meanwhile
     halts: tuple[str, ...] = ()
     #: the nodes that have said that they leave, so that nobody misses them
@@ -141,6 +143,7 @@ class StatusSeen(NamedTuple):
     at: float
     problems: tuple[str, ...]
     answered: bool = True
+    warnings: tuple[str, ...] = ()
 
 
 class Crash(NamedTuple):

@@ -41,10 +41,9 @@ def _check_shown(history: History, trouble: Trouble) -> Iterator[Violation]:
             other is trouble or other.end < trouble.begin or other.begin > status.at
             for other in history.troubles
         )
-        if not any(trouble.shows in problem or not alone for problem in status.problems):
-            detail = (
-                f"{status.asked_at - trouble.begin:.0f} s after it began, status says {list(status.problems)}"
-            )
+        said = status.warnings if trouble.warns else status.problems
+        if not any(trouble.shows in line or not alone for line in said):
+            detail = f"{status.asked_at - trouble.begin:.0f} s after it began, status says {list(said)}"
             yield Violation("not in status", trouble.name, detail)
 
 
