@@ -45,6 +45,7 @@ App = Callable[[Node, asyncio.Event], Awaitable[None]]
 
 BROKER: Final = "broker"
 OFFICE: Final = "office"
+HEAD_OFFICE: Final = "head-office"
 OTHER_SITE: Final = "bergen"
 #: Seconds after which a process that has ended is started again.
 RESPAWN_S: Final = 2.0
@@ -141,9 +142,9 @@ class Plant:
     async def _add_site(self) -> None:
         self.other_site = await self.mesh.add_site(OTHER_SITE)
         await self.mesh.link(self.other_site, routes=[READINGS["first"].text])
-        self.world.releases["head-office"] = self.release
-        self.note_right("head-office", "read", held=True)
-        await self.other_site.start(("head-office", partial(head_office, self.world, self.mesh.name)))
+        self.world.releases[HEAD_OFFICE] = self.release
+        self.note_right(HEAD_OFFICE, "read", held=True)
+        await self.other_site.start((HEAD_OFFICE, partial(head_office, self.world, self.mesh.name)))
 
     # The operator
 

@@ -47,3 +47,13 @@ visitor = ["visitor-*"]
 role = "visitor"
 cannot = {{ publish = ">", call = ">", lead = "*" }}
 """
+
+
+def link_rules(name: str, site: str, sends: str) -> str:
+    """Return a table of `[links]` that sends one route to one site."""
+    return f"""
+[links.{name}]
+sites = ["{site}"]
+relay = "nats://relay:4222"
+sends = ["{sends}"]
+"""

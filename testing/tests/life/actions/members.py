@@ -1,4 +1,4 @@
-"""Nodes that join, are retired, lose a right, or are copied. Keys that are rotated."""
+"""Nodes that join, are retired, lose a right, or are copied. Sites that lose a right. Keys that are rotated."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ import tempfile
 from pathlib import Path
 from random import Random
 
-from testing.tests.life.actions.durations import a_moment
+from testing.tests.life.actions.durations import a_moment, until_it_shows
 from testing.tests.life.gateway import TICK_S
-from testing.tests.life.model.history import Period
+from testing.tests.life.model.history import Period, RouteWithdrawn
 from testing.tests.life.model.violation import REVOKE_S
-from testing.tests.life.plant import OFFICE, Plant
+from testing.tests.life.plant import HEAD_OFFICE, OFFICE, OTHER_SITE, Plant
+from testing.tests.life.records import LIMITS, READINGS
+from testing.tests.life.rules import link_rules, plant_rules
 from testing.tests.life.worker import WRITE_S
 
 
@@ -70,6 +72,38 @@ async def leader_loses_its_right(plant: Plant, dice: Random) -> None:
         await plant.let_write(name, allowed=False)
         await plant.mesh.advance(REVOKE_S + 2 * WRITE_S)
         await plant.let_write(name, allowed=True)
+
+
+async def _rotations(plant: Plant) -> int:
+    """Return how often the keys of the readings were rotated."""
+    rows = (await plant.mesh.command("key ls --json")).json["epochs"]
+    address = READINGS["first"].address
+    return sum(row["epoch"] for row in rows if address.startswith(row["node"].removesuffix(">")))
+
+
+async def _withdraw_the_readings(plant: Plant, links: str, shows: str | None) -> None:
+    """Apply tables of `[links]` by which the other site gets no readings, and then the former ones."""
+    mesh = plant.mesh
+    before = await _rotations(plant)
+    with plant.trouble("a site loses a right", shows=shows):
+        await mesh.apply(plant_rules() + links)
+        plant.note_right(HEAD_OFFICE, "read", held=False)
+        after = await _rotations(plant)
+        plant.history.withdrawals.append(RouteWithdrawn(mesh.elapsed_s, OTHER_SITE, before, after))
+        await until_it_shows(plant)
+        plant.note_right(HEAD_OFFICE, "read", held=True)
+        await mesh.apply(plant_rules())
+
+
+async def site_is_taken_out_of_the_rules(plant: Plant, dice: Random) -> None:
+    await _withdraw_the_readings(plant, link_rules(OTHER_SITE, "oslo", READINGS["first"].text), OTHER_SITE)
+
+
+async def site_loses_its_route(plant: Plant, dice: Random) -> None:
+    """Another link gets the route, so the node that runs the links keeps its rights."""
+    links = link_rules(OTHER_SITE, OTHER_SITE, LIMITS.text)
+    links += link_rules("oslo", "oslo", READINGS["first"].text)
+    await _withdraw_the_readings(plant, links, None)
 
 
 async def _restore(plant: Plant, name: str, *, ran_since: bool) -> None:

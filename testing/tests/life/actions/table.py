@@ -112,6 +112,8 @@ _TABLE: Final = (
     Action(members.gateway_is_retired, 0.5, alone=True),
     Action(members.reader_is_retired, 0.5, alone=True),
     Action(members.leader_loses_its_right, 0.5, alone=True, needs=(CONTROL,)),
+    Action(members.site_is_taken_out_of_the_rules, 0.5, layout=only(TABLE, SITE)),
+    Action(members.site_loses_its_route, 0.5, layout=only(TABLE, SITE)),
     Action(members.restore_a_fresh_image, 0.5),
     Action(members.restore_an_old_image, 0.5, layout=only(TABLE)),
     Action(members.clone_is_refused, 0.5, layout=only(TABLE)),

@@ -88,6 +88,15 @@ class RightChanged(NamedTuple):
     held: bool
 
 
+class RouteWithdrawn(NamedTuple):
+    """A site has lost the readings. The numbers say how often their keys had been rotated before, and afterwards."""
+
+    at: float
+    site: str
+    rotations_before: int
+    rotations_after: int
+
+
 class Read(NamedTuple):
     """A node has seen the value of a reading."""
 
@@ -170,6 +179,7 @@ class History:
     # What was done to it.
     troubles: list[Trouble] = field(default_factory=list)
     rights: list[RightChanged] = field(default_factory=list)
+    withdrawals: list[RouteWithdrawn] = field(default_factory=list)
     store_wiped_at: list[float] = field(default_factory=list)
     #: by gateway, when its outbox was lost for good
     outbox_lost_at: dict[str, float] = field(default_factory=dict)

@@ -25,6 +25,9 @@ def check_rights(history: History) -> Iterator[Violation]:
     for lead in history.leads:
         if not _held(history, lead.node, "lead", lead.at, lead.at):
             yield Violation("led without a right", lead.node, f"at {lead.at:.0f} s")
+    for withdrawal in history.withdrawals:
+        if withdrawal.rotations_after <= withdrawal.rotations_before:
+            yield Violation("kept its keys", withdrawal.site, f"it lost the route at {withdrawal.at:.0f} s")
     yield from _check_tokens("two leaders", history.leads)
     yield from _check_tokens("a former leader wrote", history.writes)
     if len({write.request for write in history.writes}) < len(history.writes):
