@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.telemetry.metrics import render
 from meshfold.mesh.voter.link_handlers import LinkHandlers
 from meshfold.mesh.voter.link_token import SiteToken
+from meshfold.mesh.voter.rule_grants import RuleGrants
 from meshfold.security.tunnel import Card, LinkKey
 from meshfold.testing import CommandFailed, SimulatedMesh
 from msgspec.structs import replace
@@ -46,6 +48,11 @@ def handled(node: mf.Node, r: mf.Route[Any]) -> list[Event[Any]]:
 async def states(mesh: SimulatedMesh) -> dict[str, str]:
     links = (await mesh.command("link ls --json")).json["links"]
     return {row["summary"]["site"]: row["summary"]["state"] for row in links}
+
+
+async def rotations(mesh: SimulatedMesh) -> int:
+    rows = (await mesh.command("key ls --json")).json["epochs"]
+    return sum(row["epoch"] for row in rows if row["node"] == "read.logical.office.>")
 
 
 async def is_refused(site: SimulatedMesh, token: Path, name: str, why: str) -> None:
@@ -259,19 +266,15 @@ async def test_a_route_that_one_site_loses_gets_new_keys_although_another_keeps_
     for name in ("north", "south"):
         await fleet(centre, name, routes=("office/>",))
 
-    async def rotations() -> int:
-        rows = (await centre.command("key ls --json")).json["epochs"]
-        return sum(row["epoch"] for row in rows if row["node"] == "read.logical.office.>")
-
     relay = 'relay = "nats://relay:4222"'
     rules = tmp_path / "rules.toml"
     rules.write_text(f'[links.north]\nsends = ["office/>"]\n{relay}\n{table}\n{relay}')
     planned = (await centre.command(f"plan {rules} --json")).json["rotates"]
     await centre.apply(rules)
-    assert await rotations() == len(rotated)
+    assert await rotations(centre) == len(rotated)
     assert set(rotated) <= set(planned)
     await centre.apply(rules.read_text() + "\n# A later revision.")
-    assert await rotations() == len(rotated)
+    assert await rotations(centre) == len(rotated)
 
 
 async def test_a_plan_shows_whom_a_link_would_trust(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
@@ -285,6 +288,42 @@ async def test_a_plan_shows_whom_a_link_would_trust(simulated_mesh: SimulatedMes
     assert f"knows the site oslo by the fingerprint {fingerprint}" in plan
     assert "meets north at nats://other:4222" in plan
     assert "is blind to what it carries for north" in plan
+
+
+@pytest.mark.mesh(voters=("a", "b", "c"))
+async def test_the_next_leader_rotates_the_keys_of_a_route_that_a_site_has_lost(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    centre = simulated_mesh
+    for name in ("north", "south"):
+        await fleet(centre, name, routes=("office/>",))
+    leader = (await centre.status()).groups[0].leader
+    assert leader is not None
+    stalled: list[RuleGrants] = []
+
+    async def stall(grants: RuleGrants) -> None:
+        stalled.append(grants)
+        await asyncio.Event().wait()
+
+    # The leader dies after it has written the revision. The operator does not ask again.
+    with monkeypatch.context() as patch:
+        patch.setattr(RuleGrants, "_revoke", stall)
+        rules = '[links.south]\nrelay = "nats://relay:4222"\nsends = ["office/north/>"]'
+        applying = asyncio.create_task(centre.apply(rules))
+        await centre.until(lambda: stalled)
+        applying.cancel()
+        assert await rotations(centre) == 0
+        centre.kill(leader)
+    await centre.advance(15)
+    assert await rotations(centre) == 1
+
+    await centre.restart(leader)
+    await centre.advance(5)
+    successor = (await centre.status()).groups[0].leader
+    assert successor is not None
+    centre.kill(successor)
+    await centre.advance(15)
+    assert await rotations(centre) == 1
 
 
 async def invited_thief(centre: SimulatedMesh, token: Path, rules: str = "") -> SimulatedMesh:
