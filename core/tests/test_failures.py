@@ -68,3 +68,18 @@ def test_whoever_does_not_ask_pays_nothing() -> None:
     graph.observe(IN, broken)
     graph.publish(IN, 1.0)
     assert [r.addr.plane for r in graph.routes()] == ["read"]
+
+
+def test_a_queued_observer_goes_on_after_an_error_whose_text_is_not_unicode() -> None:
+    graph = Graph()
+    there = threading.Event()
+
+    def read(event: Event[float]) -> None:
+        if event.value == 1.0:
+            raise ValueError("caf\udce9.csv")
+        there.set()
+
+    with graph.observe(IN, read, capacity=4):
+        graph.publish(IN, 1.0)
+        graph.publish(IN, 2.0)
+        assert there.wait(WAIT_S)

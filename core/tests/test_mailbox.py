@@ -681,3 +681,14 @@ def test_with_unordered_a_pause_holds_up_only_its_own_key() -> None:
     assert [delivery.value for delivery in consumer] == [3, 4]
     clock.advance(5)
     assert [delivery.value for delivery in consumer] == [0, 1, 2]
+
+
+def test_an_error_whose_text_is_not_unicode_gives_the_entry_back() -> None:
+    graph = Graph()
+    orders = box(graph, retry=Retry(0))
+    poisoned = collect(graph, orders.poison)
+    consumer = orders.consumer()
+    orders.publish(1)
+    with pytest.raises(ConnectionError), consumer.receive(60) or pytest.fail("nothing"):
+        raise ConnectionError("caf\udce9.csv")
+    assert r"caf\udce9.csv" in str(poisoned[0].operator)

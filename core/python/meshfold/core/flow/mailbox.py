@@ -229,7 +229,8 @@ class Delivery(Generic[T]):
         :param reason: the reason that the poison route shows
         :raises LeaseExpired: if the lease has expired
         """
-        self._settled(*self._base.nack(self.ticket, retryable, reason or "given back"))
+        text = reason.encode(errors="backslashreplace").decode()
+        self._settled(*self._base.nack(self.ticket, retryable, text or "given back"))
 
     def _settled(self, how: str, current: int | None) -> None:
         if how == "done":

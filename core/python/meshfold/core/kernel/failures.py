@@ -6,8 +6,8 @@ __all__ = ("failure_text", "report_failure")
 
 
 def failure_text(error: Exception) -> str:
-    """Return an error as `failures()` shows it."""
-    return f"{type(error).__name__}: {error}"
+    """Return an error as `failures()` shows it. What UTF-8 cannot hold is escaped."""
+    return f"{type(error).__name__}: {error}".encode(errors="backslashreplace").decode()
 
 
 def report_failure(graph: GraphBase, edge: int, error: Exception) -> None:
