@@ -45,6 +45,7 @@ App = Callable[[Node, asyncio.Event], Awaitable[None]]
 
 BROKER: Final = "broker"
 OFFICE: Final = "office"
+HEAD_OFFICE: Final = "head-office"
 OTHER_SITE: Final = "bergen"
 #: Seconds after which a process that has ended is started again.
 RESPAWN_S: Final = 2.0
@@ -141,9 +142,9 @@ class Plant:
     async def _add_site(self) -> None:
         self.other_site = await self.mesh.add_site(OTHER_SITE)
         await self.mesh.link(self.other_site, routes=[READINGS["first"].text])
-        self.world.releases["head-office"] = self.release
-        self.note_right("head-office", "read", held=True)
-        await self.other_site.start(("head-office", partial(head_office, self.world, self.mesh.name)))
+        self.world.releases[HEAD_OFFICE] = self.release
+        self.note_right(HEAD_OFFICE, "read", held=True)
+        await self.other_site.start((HEAD_OFFICE, partial(head_office, self.world, self.mesh.name)))
 
     # The operator
 
@@ -190,13 +191,20 @@ class Plant:
         name: str,
         *,
         shows: str | None = None,
+        warns: bool = False,
         halts: tuple[str, ...] = (),
         leaves: tuple[str, ...] = (),
         may_end: tuple[str, ...] = (),
     ) -> Iterator[None]:
         """Declare that the plant is disturbed while a block runs. See `Trouble` for the parameters."""
         trouble = Trouble(
-            self.mesh.elapsed_s, name=name, shows=shows, halts=halts, leaves=leaves, may_end=may_end
+            self.mesh.elapsed_s,
+            name=name,
+            shows=shows,
+            warns=warns,
+            halts=halts,
+            leaves=leaves,
+            may_end=may_end,
         )
         self.history.troubles.append(trouble)
         try:
@@ -256,7 +264,8 @@ class Plant:
         except CommandFailed as error:
             seen = StatusSeen(asked_at, self.mesh.elapsed_s, (str(error),), answered=False)
         else:
-            seen = StatusSeen(asked_at, self.mesh.elapsed_s, (*status.problems, *status.silent))
+            problems = (*status.problems, *status.silent)
+            seen = StatusSeen(asked_at, self.mesh.elapsed_s, problems, warnings=tuple(status.warnings))
         self.history.statuses.append(seen)
         self.mesh.note(f"status: {' | '.join(seen.problems) or 'clean'}")
         return not seen.problems

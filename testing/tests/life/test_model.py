@@ -25,6 +25,7 @@ from testing.tests.life.model.history import (
     Read,
     Reading,
     RightChanged,
+    RouteWithdrawn,
     StatusSeen,
     Trouble,
     Written,
@@ -111,10 +112,14 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     ),
     "wrote without a right: b": lambda history: revoke(history, RightChanged(30, "b", "write", False)),
     "led without a right: b": lambda history: revoke(history, RightChanged(30, "b", "lead", False)),
+    "kept its keys: oslo": lambda history: history.withdrawals.append(RouteWithdrawn(30, "oslo", 1, 1)),
     "two leaders: setpoint": lambda history: history.leads.append(Led(36, "a", 1)),
     "a former leader wrote: setpoint": lambda history: history.writes.append(Written(36, "a", 1, 3)),
     "written twice: setpoint": lambda history: history.writes.append(Written(36, "b", 2, 2)),
     "not in status: cut": lambda history: history.statuses.append(StatusSeen(26, 27, ("something else",))),
+    "not in status: late": lambda history: history.troubles.append(
+        Trouble(12, 28, name="late", shows="gw", warns=True)
+    ),
     "status not clean: status": lambda history: history.statuses.append(
         StatusSeen(74, 75, ("gw is silent",))
     ),
