@@ -115,8 +115,11 @@ class _Socket(TcpTransport):
 
     def abort(self) -> None:
         """Close at once. Bytes that were not sent are lost."""
-        if self._io_writer is not None:
+        if self._io_writer is not None and not self._io_writer.is_closing():
             self._io_writer.transport.abort()
+        elif self._bare_io_writer is not None:
+            # Python 3.11.2, which Debian 12 has, raises if a TLS transport is aborted after it was closed twice.
+            self._bare_io_writer.transport.abort()
 
 
 class HardenedClient(Client):
