@@ -5,7 +5,7 @@ from meshfold._native import GraphBase, note_failure
 __all__ = ("failure_text", "report_failure")
 
 
-def failure_text(error: Exception) -> str:
+def failure_text(error: BaseException) -> str:
     """Return an error as `failures()` shows it. What UTF-8 cannot hold is escaped."""
     return f"{type(error).__name__}: {error}".encode(errors="backslashreplace").decode()
 

@@ -12,6 +12,7 @@ from meshfold.core.model.registry import Overflow
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
+from meshfold.core.kernel.failures import failure_text
 
 __all__ = ("EdgeQueueNote", "Levels", "QueueNote")
 
@@ -65,7 +66,7 @@ class QueueNote(EdgeNote, ABC):
     def interrupt(self, error: BaseException) -> None:
         """Note that an exception has left the block of a stream. That is a failure if the last event was not finished."""
         if self.handled < self.levels().taken:
-            self.error = f"{type(error).__name__}: {error}"
+            self.error = failure_text(error)
             self.failures += 1
 
     @abstractmethod

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from meshfold.core.kernel.failures import failure_text
 from meshfold.core.logs import get_logger
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.transport.connection import Interest
@@ -136,4 +137,4 @@ class NatsSubscription:
         if type(error) not in self._logged:
             self._logged.add(type(error))
             _log.error("handler of %s", self.subject, exc_info=error)
-        self._emit("handler_error", f"{self.subject}: {type(error).__name__}: {error}")
+        self._emit("handler_error", f"{self.subject}: {failure_text(error)}")
