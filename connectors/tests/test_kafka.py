@@ -41,7 +41,8 @@ class Kafka(Server):
         self.command = [*self._java, "kafka.Kafka", "settings"]
         self.url = f"kafka://127.0.0.1:{self.port}"
         self.client: dict[str, Any] = {"bootstrap.servers": f"127.0.0.1:{self.port}", "log_level": 0}
-        controller = self.free_port()
+        # Nothing listens at the first port yet, so it can be offered again.
+        controller = next(port for port in iter(self.free_port, None) if port != self.port)
         self.settings: dict[str, object] = {
             "process.roles": "broker,controller",
             "node.id": 1,
@@ -70,7 +71,7 @@ class Kafka(Server):
                 "-c",
                 "settings",
             ]
-            await asyncio.to_thread(subprocess.run, prepare, cwd=self.folder, check=True, capture_output=True)
+            await asyncio.to_thread(subprocess.run, prepare, cwd=self.folder, check=True)
         await super().start()
 
     async def answers(self) -> bool:
