@@ -164,7 +164,7 @@ async def test_a_token_cannot_lead_the_password_to_another_relay(
                 await eventually(lambda: "[links.oslo]" in to_oslo().problems.get("relay", ""))
                 await declare(bergen, "oslo", table_of(RULES, relay=ours))
                 await eventually(lambda: to_oslo().state == "current" and not to_oslo().problems)
-                assert "[links.molde]" in to_molde().problems["relay"]
+                assert "[links.molde]" in to_molde().problems.get("relay", "")
 
 
 async def test_an_end_runs_on_a_joined_node_and_every_voter_opens_its_vouchers(
