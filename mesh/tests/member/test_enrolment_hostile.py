@@ -15,7 +15,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from enrolling import LOCK, Mesh
 from meshfold.core.errors import ConfigError, FrameRejected, TransportTimeout
 from meshfold.core.ports import Message
@@ -33,7 +32,7 @@ from meshfold.security.join import (
     seal_answer,
     seal_refusal,
 )
-from meshfold.security.key_tree import wrap_suite
+from meshfold.security.key_tree import wrap
 
 #: How often the node asks, and what the broker does at each ask.
 ASKS = 10
@@ -115,9 +114,7 @@ class OwnedWire:
         """As `seal_request`, but bound to the victim's token id, so that the issuer can open it."""
         mac = _mac(token.key(b"request"), _transcript(token, body))
         info = REQUEST_DOMAIN + self._victim.cluster + self._victim.id
-        return bytes(
-            wrap_suite().encrypt(body + mac, X25519PublicKey.from_public_bytes(token.enrol_pub), info=info)
-        )
+        return bytes(wrap(body + mac, token.enrol_pub, info))
 
     def _noise(self, data: bytes) -> bytes:
         return data[:16] + self._chance.randbytes(self._chance.randrange(0, 400))

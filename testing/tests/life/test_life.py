@@ -19,7 +19,8 @@ ROOT: Final = Path(__file__).parents[3]
 #: These take about a minute of one core. `make soak` runs many more.
 QUICK_SEEDS: Final = range(1, 3)
 SLOW_SEEDS: Final = range(3, 9)
-REPEATED_SEEDS: Final = "6..7"
+#: One of them has a link, which compresses encrypted bytes. So its digest shows any that are not from the seed.
+REPEATED_SEEDS: Final = "1..2"
 
 
 def check(life: Life) -> None:

@@ -42,7 +42,6 @@ __all__ = (
     "encode_path",
     "unwrap",
     "wrap",
-    "wrap_suite",
 )
 
 PACKET_DOMAIN: Final = b"MF1 keys"
@@ -63,21 +62,21 @@ _ENTRY_BYTES: Final = 80
 Slot = tuple[str, tuple[str, ...], Vector]
 
 
-def wrap_suite() -> hpke.Suite:
+def _suite() -> hpke.Suite:
     """Return the HPKE suite (RFC 9180): X25519, HKDF-SHA256 and ChaCha20-Poly1305."""
     return hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.CHACHA20_POLY1305)
 
 
 def wrap(data: bytes, public: bytes, info: bytes) -> bytes:
     """Encrypt `data` with HPKE for the holder of an X25519 key."""
-    return wrap_suite().encrypt(data, X25519PublicKey.from_public_bytes(public), info=info)
+    return _suite().encrypt(data, X25519PublicKey.from_public_bytes(public), info=info)
 
 
 def unwrap(box: bytes, privates: Iterable[X25519PrivateKey], info: bytes, what: str) -> bytes:
     """Decrypt what `wrap` made. Raises FrameRejected (`unwrap`), which names `what`, if none of the keys fits."""
     for private in privates:
         with contextlib.suppress(InvalidTag, ValueError):
-            return wrap_suite().decrypt(box, private, info=info)
+            return _suite().decrypt(box, private, info=info)
     raise FrameRejected("unwrap", f"{what} cannot be decrypted with this node's keys")
 
 

@@ -14,15 +14,13 @@ from dataclasses import dataclass
 from typing import Annotated, Final
 
 import msgspec
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.security.epochs import Vector, unpack_vector
 from meshfold.security.frame import SIGNATURE_BYTES
 from meshfold.security.identity import Identity
 from meshfold.security.issuer import Issuer, IssuerCertificate, Trust
-from meshfold.security.key_tree import KeyTree, commitment, wrap_suite
+from meshfold.security.key_tree import KeyTree, commitment, unwrap, wrap
 from meshfold.security.keys import verify
 
 __all__ = ("Voucher",)
@@ -44,8 +42,7 @@ class _Statement(msgspec.Struct, array_like=True):
 
 
 def _box(keys: Mapping[str, bytes], voters_pub: bytes, mirror: Address) -> bytes:
-    public = X25519PublicKey.from_public_bytes(voters_pub)
-    return wrap_suite().encrypt(keys["m"] + keys["d"], public, info=DOMAIN + mirror.text.encode())
+    return wrap(keys["m"] + keys["d"], voters_pub, DOMAIN + mirror.text.encode())
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,11 +123,10 @@ class Voucher:
 
         :raises FrameRejected: with reason `unwrap` if they are for another mesh or mirror, `commit` if they are not the signed ones
         """
+        box = self.raw[-BOX_BYTES:]
         try:
-            both = wrap_suite().decrypt(
-                self.raw[-BOX_BYTES:], issuer.enrol_private, info=DOMAIN + mirror.text.encode()
-            )
-        except (InvalidTag, ValueError):
+            both = unwrap(box, [issuer.enrol_private], DOMAIN + mirror.text.encode(), "the voucher")
+        except FrameRejected:
             raise FrameRejected("unwrap", f"the voucher is not for {mirror.short} of this mesh") from None
         keys = {"m": both[:32], "d": both[32:]}
         for key_class in keys:

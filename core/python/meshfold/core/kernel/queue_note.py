@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from meshfold._native import keep_arrivals, queue_levels
 from meshfold.core.kernel.edge import EdgeNote
+from meshfold.core.kernel.failures import failure_text
 from meshfold.core.model.registry import Overflow
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
-from meshfold.core.kernel.failures import failure_text
 
 __all__ = ("EdgeQueueNote", "Levels", "QueueNote")
 

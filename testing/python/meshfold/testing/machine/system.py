@@ -30,9 +30,10 @@ from typing import Any, Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-from meshfold.security import fork
+from meshfold.security import fork, key_tree
 from meshfold.testing.machine import disk, threads
 from meshfold.testing.machine.event_loop import EventLoop
+from meshfold.testing.machine.hpke import seeded_wrap
 from meshfold.testing.machine.process import Process
 from meshfold.testing.machine.scheduler import Ended, Sleeper, current
 
@@ -108,6 +109,7 @@ _FUNCTIONS: Final[dict[Any, Callable[..., Any]]] = {
     time.strftime: _format_time,
     time.sleep: _sleep,
     os.urandom: lambda process, size: process.random.randbytes(size),
+    key_tree.wrap: seeded_wrap,
     os.getpid: lambda process: PROCESS_ID,
     socket.gethostname: lambda process: process.machine.name,
     asyncio.new_event_loop: EventLoop,
