@@ -1,7 +1,7 @@
 """`arrive`: the steps of a node's start that need the broker or a voter.
 
 A node that has joined once does not wait for them. It **starts alone**: its program runs and records, and the steps are repeated in the
-background until they succeed.
+background until they succeed. Other nodes wait for them, in `arrive_within`.
 """
 
 from __future__ import annotations
@@ -13,10 +13,18 @@ from typing import Final
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import Backoff, wait_for_event
-from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, GrantExpired, MeshfoldError
+from meshfold.core.errors import (
+    ConfigError,
+    FrameRejected,
+    GrantDenied,
+    GrantExpired,
+    MeshfoldError,
+    TransportClosed,
+    TransportTimeout,
+)
 from meshfold.core.logs import get_logger
 
-__all__ = ("Step", "arrive")
+__all__ = ("Step", "arrive", "arrive_within")
 
 #: Seconds after which a node starts alone, if no step has failed before.
 ALONE_S: Final = 4.0
@@ -66,6 +74,34 @@ async def arrive(name: str, scope: Scope, steps: Sequence[Step]) -> None:
         go_on_alone(f"no answer within {ALONE_S:g} s")
     if refusals:
         raise refusals[0]
+
+
+async def arrive_within(name: str, steps: Sequence[Step], wait_s: float) -> None:
+    """Run steps in order. For `wait_s`, repeat one that fails because the server is away or does not answer.
+
+    :param name: that of the node, for messages
+    :raises MeshfoldError: as the steps
+    """
+    loop = asyncio.get_running_loop()
+    end = loop.time() + wait_s
+    is_logged = False
+
+    def wait_for_server(error: MeshfoldError) -> None:
+        nonlocal is_logged
+        if not _is_server_away(error) or loop.time() >= end:
+            raise error
+        if not is_logged:
+            _log.warning("%s waits for its server: %s", name, error)
+            is_logged = True
+
+    for step in steps:
+        await _repeat(step, wait_for_server)
+
+
+def _is_server_away(error: MeshfoldError) -> bool:
+    if isinstance(error, TransportTimeout):
+        return error.fields.get("subject") == "PING"
+    return isinstance(error, TransportClosed) and not error.fields.get("login")
 
 
 async def _repeat(step: Step, on_error: Callable[[MeshfoldError], None]) -> None:

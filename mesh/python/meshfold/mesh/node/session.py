@@ -38,7 +38,7 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.node.arrival import Step, arrive
+from meshfold.mesh.node.arrival import Step, arrive, arrive_within
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.failure_log import FailureLog
 from meshfold.mesh.node.graph_queries import answer_graph_queries
@@ -511,8 +511,9 @@ class Session:
         if not is_command and self._can_start_alone():
             await arrive(me.name, stages.arrival, self._steps(0.0, needs_keys))
         else:
-            for step in self._steps(wait_s, needs_keys):
-                await step()
+            if wait_s is None:
+                wait_s = math.inf if self.trust.is_voter else 0.0
+            await arrive_within(me.name, self._steps(wait_s, needs_keys), wait_s)
         if persistent and me.store.restart_state.outboxes_path.exists():
             self.store.routes.earlier.start()
 
@@ -522,7 +523,7 @@ class Session:
         has_joined = bool(me.context.member or self.trust.policy.record.signatures)
         return has_joined and me.identity.tag not in self.trust.known_voters.replicas
 
-    def _steps(self, wait_s: float | None, needs_keys: bool) -> list[Step]:
+    def _steps(self, wait_s: float, needs_keys: bool) -> list[Step]:
         """The part of the start that needs the mesh."""
         return [
             partial(self._connect, wait_s),
@@ -533,6 +534,7 @@ class Session:
             partial(self.presence.credentials.begin, needs_keys=needs_keys),
             self.policy_sync.start,
             self._start_services,
+            self._start_voter,
         ]
 
     async def _trace_hops(self) -> None:
@@ -554,6 +556,8 @@ class Session:
             self.presence.clock_check.start(services)
             VoterWatch(me, self.trust, self.connection.transport, self.records.problems).start(services)
             self.presence.key_relay.start(services)
+
+    async def _start_voter(self) -> None:
         await self.voter.start()
         self.presence.hints.look_soon()
 
@@ -568,10 +572,7 @@ class Session:
             return False
         return True
 
-    async def _connect(self, wait_s: float | None) -> None:
-        """Connect. A voter waits for the server as long as it takes, if no time is given."""
-        if wait_s is None:
-            wait_s = math.inf if self.trust.is_voter else 0.0
+    async def _connect(self, wait_s: float) -> None:
         await connect_within(self.connection.transport, self.me.name, wait_s, self._stages.connection)
         self._stages.connection.defer(self.connection.transport.close)
 

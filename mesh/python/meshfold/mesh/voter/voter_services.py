@@ -95,6 +95,7 @@ class VoterServices:
         scope.defer(control.leave)
         #: for the services that need keys
         self._keyed_scope = scope.child("with keys")
+        self._runs_tasks = False
         #: when the term of the issuers ends, and when the first fleet is left without a token; ms since 1970
         self.expires_ms: dict[str, int] = {}
         self.store = StoreHandlers(me, trust, connection, records, responder, control.log, control.rules)
@@ -155,7 +156,13 @@ class VoterServices:
         scope.every("expected members", EXPECTED_S, self.expected.record, quiet=TRANSIENT)
 
     async def start(self) -> None:
-        """Publish the policy, and admit nodes with join tokens. Call it when this node has its keys."""
+        """Publish the policy, and admit nodes with join tokens. Call it when this node has its keys, and again after an error."""
+        if not self._runs_tasks:
+            self._runs_tasks = True
+            self._start_tasks()
+        await self.admissions.server.start(self._keyed_scope)
+
+    def _start_tasks(self) -> None:
         scope = self._scope
         # The node ends when its log cannot continue. A restart of the program may repair it.
         scope.spawn("the control log", self.control.log.ended())
@@ -179,7 +186,6 @@ class VoterServices:
         scope.every("consumers", EXPIRY_S, self.store.consumer_check.run_if_due, quiet=TRANSIENT)
         BackupSchedule(self._parts.me, self._parts.trust).start(scope)
         scope.every("join tokens", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
-        await self.admissions.server.start(self._keyed_scope)
 
     def _stop_answering_itself(self) -> None:
         self._parts.voter_client.answers_itself = False
