@@ -42,6 +42,8 @@ class Batch(msgspec.Struct, frozen=True):
     hlc: int = 0
     #: of the schema with `schema_id`; empty in a live batch, and if nobody has described it
     description: bytes = b""
+    #: when its entry was stored, by the broker's clock; 0 for a live batch
+    stored_ns: int = 0
 
     @property
     def last_seq(self) -> int:

@@ -138,6 +138,7 @@ class Numbering:
             payload=opened.payload,
             token=token,
             description=description or inline,
+            stored_ns=entry.time_ns,
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
             return make_batch()

@@ -224,6 +224,7 @@ class Candidacy:
                         await self.term.run(again)
                 finally:
                     self._last_term = journal.state.number, ""
+                    await inputs.close()
 
     def _judge_trial(self, head: TaskHead, journal: TaskJournal) -> str:
         """Return why the last trial has failed, if it was ours. It does not count if only the lease or the broker was lost."""

@@ -1,8 +1,8 @@
 """Partitioned work: the shuffle reads the inputs, and sends each event to the inbox of the partition that has its key.
 
-An event of an inbox is `bytes sent to this inbox so far u64 | address of the input | line feed | described events` (see
-`packed.py`). They keep their ids, and each partition gets the events of all inputs in the order of the store. One of `_CLEARINGS` in
-place of the address tells the partition to start afresh, and `_PROGRESS` how far the producers have come (`source_progress.py`).
+An event of an inbox is an `_InboxMessage`. The events in it keep their ids, and each partition gets the events of all inputs in the
+order of the store. One of `_CLEARINGS` in place of the address tells the partition to start afresh, and `_PROGRESS`
+how far the producers have come (`source_progress.py`).
 
 A work keeps every partition that it has ever had. If their number shrinks, the others are **idle**: they finish their inboxes, and
 keep their dead letters and the numbers of their outputs.
@@ -11,10 +11,10 @@ keep their dead letters and the numbers of their outputs.
 from __future__ import annotations
 
 import json
-import struct
 import zlib
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -47,6 +47,7 @@ from meshfold.mesh.work.task import (
     STATE_BYTES_MAX,
     Clearing,
     Piece,
+    StoredSpan,
     Task,
     TaskContext,
     TaskSpec,
@@ -70,7 +71,6 @@ COMMIT_BYTES: Final = 1024 * 1024
 #: Keys are compared by the partition that they would have among so many.
 KEY_NUMBERS: Final = 1021
 _SHAPE: Final = "partitioned work"
-_OFFSET: Final = struct.Struct(">Q")
 _PROGRESS: Final = "event time"
 _CLEARINGS: Final[dict[str, Clearing]] = {"clear state": "state", "clear all": "all"}
 
@@ -91,8 +91,9 @@ def partitioned_specs(
         reads = ", ".join(route.text for route in wiring.inputs)
         raise WiringError(f"{name} must be partitioned by a route that it reads: {reads}", item="route")
     unread = [deque[_Sent]() for _ in range(PARTITIONS_MAX)]
-    # An input without a key is copied for each partition.
-    copies_bytes = COMMIT_BYTES * partitions * (len(keys) < len(wiring.inputs))
+    side_inputs = tuple(route for route in wiring.inputs if route not in keys)
+    # A side input is copied for each partition.
+    copies_bytes = COMMIT_BYTES * partitions * bool(side_inputs)
     dead_bytes = dead_bytes_within(state_bytes)
 
     def specs(declared: int) -> list[TaskSpec]:
@@ -108,18 +109,37 @@ def partitioned_specs(
             dead_bytes,
             with_idle_partition=partial(specs, declared + 1) if declared < PARTITIONS_MAX else None,
         )
-        make = partial(_Partition, wiring=wiring)
+        make = partial(_Partition, wiring=wiring, side_inputs=side_inputs)
         return [
             shuffle,
             *(
                 TaskSpec(
-                    task, make, (task.inbox,), wiring.outputs, wiring.routes, _SHAPE, state_bytes, dead_bytes
+                    task,
+                    make,
+                    (task.inbox,),
+                    wiring.outputs,
+                    wiring.routes,
+                    _SHAPE,
+                    state_bytes,
+                    dead_bytes,
+                    side_inputs=side_inputs,
                 )
                 for task in names
             ),
         ]
 
     return specs(partitions)
+
+
+class _InboxMessage(msgspec.Struct, array_like=True):
+    #: the bytes that were sent to this inbox so far
+    offset: int
+    #: of the batch that the shuffle had read last, and the tags of all its inputs
+    stored: StoredSpan
+    input_tags: list[bytes]
+    #: of the input, and its described events (see `packed.py`)
+    address: str
+    body: bytes
 
 
 class _Offsets(msgspec.Struct, array_like=True):
@@ -158,6 +178,7 @@ class _Shuffle(Task):
         super().__init__(context)
         self._keys = keys
         self._routes = RouteFinder(wiring.inputs)
+        self._input_tags = [route.tag for route in wiring.inputs]
         self._inboxes = [partition.inbox for partition in partitions]
         self._used = used
         self._uncommitted = 0
@@ -266,10 +287,11 @@ class _Shuffle(Task):
         self._tell_progress()
 
     def _send(self, number: int, address: str, body: bytes) -> None:
-        self._sent[number] += len(body) + FRAME_BYTES
-        self._uncommitted += len(body)
-        head = _OFFSET.pack(self._sent[number]) + f"{address}\n".encode()
-        self._context.graph.publish(self._inboxes[number], head + body)
+        size_bytes = len(body) + sum(map(len, self._input_tags))
+        self._sent[number] += size_bytes + FRAME_BYTES
+        self._uncommitted += size_bytes
+        message = _InboxMessage(self._sent[number], self.stored, self._input_tags, address, body)
+        self._context.graph.publish(self._inboxes[number], msgspec.msgpack.encode(message))
 
     def _partition(self, route: Route[Any], events: list[Event[Any]], count: int) -> list[tuple[int, bytes]]:
         by = self._keys[route]
@@ -314,8 +336,11 @@ def _key_of(event: Event[Any], by: Callable[[Any], object]) -> str | None:
 
 
 class _Partition(OperatorsTask):
-    def __init__(self, context: TaskContext, wiring: OperatorWiring) -> None:
+    def __init__(
+        self, context: TaskContext, wiring: OperatorWiring, side_inputs: Sequence[Route[Any]]
+    ) -> None:
         super().__init__(context, wiring)
+        self._side_inputs = side_inputs
         self._inputs = RouteFinder(wiring.inputs)
         self._timed = {route.address: route for route in wiring.timed_inputs}
         self._version = _version_of(wiring)
@@ -325,10 +350,11 @@ class _Partition(OperatorsTask):
     def unpack(self, events: list[Event[Any]]) -> list[Piece]:
         pieces: list[Piece] = []
         for event in events:
-            data = event.value
-            address, _, body = data[_OFFSET.size :].partition(b"\n")
-            pieces += self._pieces(address.decode(), body)
-            (self._offset,) = _OFFSET.unpack_from(data)
+            message = msgspec.msgpack.decode(event.value, type=_InboxMessage)
+            lacking = tuple(route for route in self._side_inputs if route.tag not in message.input_tags)
+            for piece in self._pieces(message.address, message.body):
+                pieces.append(replace(piece, stored=message.stored, is_shuffled=True, lacking=lacking))
+            self._offset = message.offset
         return pieces
 
     def finished_batch(self) -> None:

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import SchemaMismatch, WiringError
@@ -19,6 +19,7 @@ __all__ = (
     "STATE_BYTES_MAX",
     "Clearing",
     "Piece",
+    "StoredSpan",
     "Task",
     "TaskContext",
     "TaskSpec",
@@ -37,6 +38,17 @@ STATE_BYTES_MAX: Final = 60 * 1024 * 1024
 Clearing = Literal["state", "all"]
 
 
+class StoredSpan(NamedTuple):
+    """When a batch was stored, by the broker's clock."""
+
+    #: the time of the entry that was read before it, and that of its own last entry
+    after_ns: int
+    until_ns: int
+
+
+_NEVER: Final = StoredSpan(0, 0)
+
+
 @dataclass(frozen=True, slots=True)
 class Piece:
     """The next thing for a task to do: take some events, make dead letters of them, start afresh, or call `action`."""
@@ -47,6 +59,11 @@ class Piece:
     description: bytes = b""
     clearing: Clearing | None = None
     action: Callable[[], None] | None = None
+    #: in a partition: when its events were stored as inputs, and whether it has come through the inbox
+    stored: StoredSpan = _NEVER
+    is_shuffled: bool = False
+    #: the side inputs that its shuffle did not read
+    lacking: tuple[Route[Any], ...] = ()
 
     @property
     def size(self) -> int:
@@ -65,6 +82,8 @@ class Task(ABC):
 
     def __init__(self, context: TaskContext) -> None:
         self._context = context
+        #: of the batch that it takes now, or took last
+        self.stored = _NEVER
 
     @abstractmethod
     def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
@@ -158,6 +177,8 @@ class TaskSpec:
     commit_s: float = COMMIT_S
     #: of a shuffle: returns all tasks of its work with one more partition, which an earlier version may have had
     with_idle_partition: Callable[[], list[TaskSpec]] | None = None
+    #: of a partition: the inputs of its work that have no key
+    side_inputs: tuple[Route[Any], ...] = ()
 
 
 def incomplete_input(route: Route[Any]) -> WiringError:

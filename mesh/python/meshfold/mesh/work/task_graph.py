@@ -19,6 +19,7 @@ from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store import Origin, Position
 from meshfold.mesh.work.dead_letters import DeadLetters
 from meshfold.mesh.work.records import OutputBatch, SavedParts
+from meshfold.mesh.work.side_inputs import SideInputs
 from meshfold.mesh.work.step_planner import Trial
 from meshfold.mesh.work.task import Clearing, TaskContext, TaskSpec
 
@@ -126,6 +127,7 @@ class TaskGraph:
         self.graph = graph
         self.counters = Counter(head.counters)
         self.dead = DeadLetters((*spec.inputs, *spec.routes), saved, spec.dead_bytes)
+        self.side_inputs = SideInputs(spec.side_inputs, saved)
         #: bytes for the outputs of one step. A commit is due when they are used, so it has at most twice as many
         self.room_bytes = 0
         self.leave_room(sum(map(len, saved.values())))
@@ -175,6 +177,7 @@ class TaskGraph:
     def clear(self, clearing: Clearing) -> None:
         """Have the task start afresh after the next commit. Raises as `Task.clear`."""
         self.task.clear(clearing)
+        self.side_inputs.clear()
         if clearing == "all":
             self.dead.remove(lambda letter: True)
 
@@ -204,7 +207,12 @@ class TaskGraph:
         # The numbers of routes that only another version has are kept for it.
         routes = (route for route in known_routes(self.graph) if self._is_numbered(route))
         head.numbers = head.numbers | {route.address: published(self.graph, route) for route in routes}
-        return {**parts, **self.dead.parts, _HEAD: msgspec.msgpack.encode(head)}, outputs
+        return {
+            **parts,
+            **self.dead.parts,
+            **self.side_inputs.parts,
+            _HEAD: msgspec.msgpack.encode(head),
+        }, outputs
 
     def _is_numbered(self, route: Route[Any]) -> bool:
         """The matches of an input with placeholders come last in the graph, and no saved value refers to them."""

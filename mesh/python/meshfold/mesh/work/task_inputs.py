@@ -26,7 +26,15 @@ from meshfold.mesh.store.accounts import Accounts
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.work.dead_letters import Letter
 from meshfold.mesh.work.packed import converted_pieces
-from meshfold.mesh.work.task import FRAME_BYTES, Piece, TaskSpec, incomplete_input, waiting_for_program
+from meshfold.mesh.work.side_reader import SideReader
+from meshfold.mesh.work.task import (
+    FRAME_BYTES,
+    Piece,
+    StoredSpan,
+    TaskSpec,
+    incomplete_input,
+    waiting_for_program,
+)
 from meshfold.mesh.work.task_graph import TaskGraph
 
 __all__ = ("TaskInputs",)
@@ -88,8 +96,9 @@ class TaskInputs:
         self._graph = graph
         self._clock = clock
         self._reject = reject
-        self._routes = RouteFinder(spec.inputs)
-        self._intakes = {route: Intake(route, reject) for route in spec.inputs}
+        self._routes = RouteFinder(spec.inputs + spec.side_inputs)
+        self._intakes = {route: Intake(route, reject) for route in spec.inputs + spec.side_inputs}
+        self._side_reader = SideReader(log, graph, self._converted)
         self._accounts = {route: Accounts(route, clock.mono_ns()) for route in spec.inputs}
         self._in_hand: _InHand | None = None
         #: the dead letter that the last piece is from
@@ -126,7 +135,7 @@ class TaskInputs:
         return max(0, sum(count or 0 for count in counts))
 
     async def next(self) -> Piece | None:
-        """Return what is to be done, until `done` says that it is. None if nothing has come for a while. Raises as `Follower.poll`.
+        """Return what is to be done, until `done` says that it is. None if there is nothing to do yet. Raises as `Follower.poll`.
 
         :raises SchemaMismatch: from `waiting_for_program`
         :raises WiringError: if an input has snapshots
@@ -141,15 +150,24 @@ class TaskInputs:
             batch = await self.follower.poll(join=True)
             if batch is None:
                 return None
+            self._graph.task.stored = StoredSpan(anchor.time_ns, batch.stored_ns)
             in_hand = self._in_hand = _InHand(batch, anchor, deque())
             in_hand.pieces.extend(piece for piece in await self._pieces(batch) if piece.size)
             self._pass(in_hand, self._graph.head.begun.get(in_hand.name, 0))
             for piece in in_hand.pieces:
-                self._graph.dead.remove_those_of(piece.events)
-        return self._next_piece()
+                self._graph.dead.remove_those_of(piece.events[self._graph.side_inputs.count_taken(piece) :])
+        return await self._next_piece()
 
-    def _next_piece(self) -> Piece | None:
-        return None if self._in_hand is None else self._in_hand.pieces[0]
+    async def _next_piece(self) -> Piece | None:
+        if (in_hand := self._in_hand) is None:
+            return None
+        piece = in_hand.pieces[0]
+        if not await self._side_reader.reach(piece, in_hand.batch):
+            return next(iter(self._side_reader.pieces), None)
+        if taken := self._graph.side_inputs.count_taken(piece):
+            self._advance(in_hand, taken)
+            return None
+        return piece
 
     def done(self, count: int) -> None:
         """Note that so much of the last piece is done."""
@@ -157,15 +175,21 @@ class TaskInputs:
             self._graph.dead.taken(redriven.name)
             if self._graph.task.late_events() > redriven.late_before:
                 self._graph.task.bury(redriven.letter.event, redriven.letter.description, TOO_LATE)
+        elif self._side_reader.pieces:
+            self._side_reader.done(count)
         elif (in_hand := self._in_hand) is not None:
-            if self._reads_inbox:
-                begun = self._graph.head.begun
-                begun[in_hand.name] = begun.get(in_hand.name, 0) + count
-                if len(begun) > BEGUN_MAX:
-                    del begun[next(iter(begun))]
-            else:
-                in_hand.done += count
-            self._pass(in_hand, count)
+            self._graph.side_inputs.note_taken(in_hand.pieces[0], count)
+            self._advance(in_hand, count)
+
+    def _advance(self, in_hand: _InHand, count: int) -> None:
+        if self._reads_inbox:
+            begun = self._graph.head.begun
+            begun[in_hand.name] = begun.get(in_hand.name, 0) + count
+            if len(begun) > BEGUN_MAX:
+                del begun[next(iter(begun))]
+        else:
+            in_hand.done += count
+        self._pass(in_hand, count)
 
     def _pass(self, in_hand: _InHand, count: int) -> None:
         pieces = in_hand.pieces
@@ -257,3 +281,7 @@ class TaskInputs:
             for route, accounts in self._accounts.items()
             for row in accounts.rows(reader, now_ns, lag, self._spec.name.text, unseen(route))
         ]
+
+    async def close(self) -> None:
+        """Stop reading side inputs. The follower belongs to the caller."""
+        await self._side_reader.close()
