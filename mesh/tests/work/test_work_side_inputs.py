@@ -110,3 +110,21 @@ async def test_a_rewind_takes_the_input_again(plant: Plant) -> None:
     await plant.mesh.until(lambda: seen)
     await plant.mesh.command("work rewind sums --yes")
     await plant.mesh.until(lambda: seen == [7, 7])
+
+
+async def test_copies_that_another_version_has_passed_over_are_read_later(plant: Plant) -> None:
+    bills = plant.collect(BILLS)
+    seen = plant.collect(SEEN_PRICES)
+    await plant.store([7], PRICES)
+    await plant.workers(version(with_prices=True))
+    await plant.store(range(30))
+    await plant.store([8], PRICES)
+    await plant.mesh.advance(2)
+    await plant.deploy(version(with_prices=False))
+    await plant.has(list(range(0, 60, 2)))
+    await plant.is_well()
+    assert seen == [7]
+    await plant.deploy(version(with_prices=True))
+    await plant.store([30])
+    await plant.is_well()
+    assert (bills[-1], seen) == (8, [7, 8])

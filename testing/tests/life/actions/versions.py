@@ -49,7 +49,10 @@ async def rollback_of_a_new_output(plant: Plant, dice: Random) -> None:
 
 
 async def new_input(plant: Plant, dice: Random) -> None:
-    await plant.deploy(*plant.workers, totals_join=True)
+    """The workers are upgraded one by one, so a partition may have an input that its shuffle lacks."""
+    for worker in dice.sample(plant.workers, len(plant.workers)):
+        await burst(plant, dice, 20)
+        await plant.deploy(worker, totals_join=True)
 
 
 async def new_partition_key(plant: Plant, dice: Random) -> None:

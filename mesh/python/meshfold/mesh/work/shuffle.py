@@ -140,6 +140,8 @@ class _InboxMessage(msgspec.Struct, array_like=True):
     #: of the input, and its described events (see `packed.py`)
     address: str
     body: bytes
+    #: the address of the input as it was declared, if it is a side input
+    side_input: str
 
 
 class _Offsets(msgspec.Struct, array_like=True):
@@ -280,17 +282,18 @@ class _Shuffle(Task):
         self._context.counters["read"] += len(events)
         given = self._routes.given(route)
         self._samples.note(given, events)
+        side_input = "" if given in self._keys else given.address
         for number, (count, packed) in enumerate(self._split(given, events)):
             if count:
-                self._send(number, route.address, described(route, packed))
+                self._send(number, route.address, described(route, packed), side_input)
         self._progress.note(given, events)
         self._tell_progress()
 
-    def _send(self, number: int, address: str, body: bytes) -> None:
+    def _send(self, number: int, address: str, body: bytes, side_input: str = "") -> None:
         size_bytes = len(body) + sum(map(len, self._input_tags))
         self._sent[number] += size_bytes + FRAME_BYTES
         self._uncommitted += size_bytes
-        message = _InboxMessage(self._sent[number], self.stored, self._input_tags, address, body)
+        message = _InboxMessage(self._sent[number], self.stored, self._input_tags, address, body, side_input)
         self._context.graph.publish(self._inboxes[number], msgspec.msgpack.encode(message))
 
     def _partition(self, route: Route[Any], events: list[Event[Any]], count: int) -> list[tuple[int, bytes]]:
@@ -352,8 +355,10 @@ class _Partition(OperatorsTask):
         for event in events:
             message = msgspec.msgpack.decode(event.value, type=_InboxMessage)
             lacking = tuple(route for route in self._side_inputs if route.tag not in message.input_tags)
-            for piece in self._pieces(message.address, message.body):
-                pieces.append(replace(piece, stored=message.stored, is_shuffled=True, lacking=lacking))
+            pieces += [
+                replace(piece, stored=message.stored, is_shuffled=True, lacking=lacking)
+                for piece in self._pieces(message.address, message.body, message.side_input)
+            ]
             self._offset = message.offset
         return pieces
 
@@ -365,7 +370,7 @@ class _Partition(OperatorsTask):
             if address in self._timed:
                 tell_progress(self._graph, self._timed[address], producer, incarnation, time)
 
-    def _pieces(self, address: str, body: bytes) -> list[Piece]:
+    def _pieces(self, address: str, body: bytes, side_input: str) -> list[Piece]:
         if address in _CLEARINGS:
             return [Piece([], clearing=_CLEARINGS[address])]
         if address == _PROGRESS:
@@ -374,11 +379,12 @@ class _Partition(OperatorsTask):
         source = self._inputs.get(address)
         if source is None:
             events = unpack_events(Route.parse(address, schema=Schema.bytes()), packed)
-            pieces = [Piece(events, "it is from an input that this version does not have", description)]
+            reason = "it is from an input that this version does not have"
+            pieces = [Piece(events, reason, description, unknown_input=side_input)]
         else:
             pieces = converted_pieces(unpack_events(source, packed), description)
         if pieces[0].unusable and self._context.counters_of("shuffle").get("version") != self._version:
-            # Another version runs the shuffle, or did so last. If that one is rolled back, the events are given up.
+            # Another version runs the shuffle, or did so last. If that one is rolled back, the events are given up or passed over.
             route = pieces[0].events[0].route.text
             raise waiting_for_program(route, f"it cannot use an event of {route}: {pieces[0].unusable}")
         return pieces

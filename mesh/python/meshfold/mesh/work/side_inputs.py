@@ -1,7 +1,8 @@
 """`SideInputs`: which events of its side inputs a partition has taken.
 
-A **side input** has no key, so the shuffle copies it to every inbox. If the shuffle's version lacks the input, the partition reads it
-from the store (`side_reader.py`). So an event may come both ways. Invariant: it is taken once.
+A **side input** has no key, so the shuffle copies it to every inbox. If the shuffle's version lacks the input, or another version
+of the partition has passed over copies, the partition reads it from the store (`side_reader.py`).
+So an event may come both ways. Invariant: it is taken once.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ class _TakenEvents(msgspec.Struct, array_like=True):
     since_ns: int = 0
     #: by route tag + producer + incarnation, the newest at the end
     sources: dict[bytes, Seen] = {}
+    #: when the last copy was stored that was passed over; 0 if all of them have been read since
+    passed_over_ns: int = 0
 
 
 def _source_of(event: Event[Any]) -> bytes:
@@ -80,6 +83,19 @@ class SideInputs:
             taken.since_ns = piece.stored.after_ns
             if piece.is_shuffled:
                 taken.sources = dict(list(taken.sources.items())[-SOURCES_KEPT:])
+
+    def pass_over(self, piece: Piece) -> None:
+        """Note that this version leaves a piece to a version that has its input."""
+        taken = self._taken.setdefault(piece.unknown_input, _TakenEvents())
+        taken.passed_over_ns = max(taken.passed_over_ns, piece.stored.until_ns)
+
+    def passed_over_ns(self, route: Route[Any]) -> int:
+        """Return the time of the broker up to which another version has passed over a side input, or 0."""
+        return self._taken_of(route).passed_over_ns
+
+    def note_caught_up(self, route: Route[Any]) -> None:
+        """Note that all events of a side input that were passed over are taken."""
+        self._taken_of(route).passed_over_ns = 0
 
     def _is_side(self, piece: Piece) -> bool:
         return bool(piece.events) and self._routes.get(piece.events[0].route.address) is not None

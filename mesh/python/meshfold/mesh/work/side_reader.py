@@ -1,4 +1,4 @@
-"""`SideReader`: reads from the store the side inputs that the shuffle's version lacks.
+"""`SideReader`: reads from the store the events of side inputs that a partition does not get from its inbox.
 
 It also follows the inbox. When an entry of the inbox comes, no earlier event of a side input can still be on its way.
 """
@@ -45,8 +45,14 @@ class SideReader:
         """Read on. Return whether all is done that comes before a piece of the inbox. Raises as `Follower.poll` and `convert`."""
         if self.pieces:
             return False
-        if waiting.lacking != self._routes:
-            await self._follow(waiting.lacking, inbox)
+        side_inputs = self._graph.side_inputs
+        routes = tuple(
+            route
+            for route in self._graph.spec.side_inputs
+            if route in waiting.lacking or side_inputs.passed_over_ns(route)
+        )
+        if routes != self._routes:
+            await self._follow(routes, inbox)
         if self._follower is None:
             return True
         if self._ahead is None:
@@ -55,7 +61,10 @@ class SideReader:
                 return False
             self._ahead = batch, StoredSpan(after_ns, batch.stored_ns)
         batch, stored = self._ahead
-        if batch.stored_ns > waiting.stored.until_ns or batch.seq >= inbox.seq:
+        until_ns = max(waiting.stored.until_ns, *map(side_inputs.passed_over_ns, routes))
+        if batch.stored_ns > until_ns or batch.seq >= inbox.seq:
+            for route in routes:
+                side_inputs.note_caught_up(route)
             return True
         self._ahead = None
         if batch.route != inbox.route and batch.schema_id != SNAPSHOT_SCHEMA:

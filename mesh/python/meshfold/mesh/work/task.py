@@ -64,6 +64,8 @@ class Piece:
     is_shuffled: bool = False
     #: the side inputs that its shuffle did not read
     lacking: tuple[Route[Any], ...] = ()
+    #: the address of its side input, if this version does not have that. The task passes over it
+    unknown_input: str = ""
 
     @property
     def size(self) -> int:

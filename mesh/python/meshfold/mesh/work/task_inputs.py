@@ -164,6 +164,10 @@ class TaskInputs:
         piece = in_hand.pieces[0]
         if not await self._side_reader.reach(piece, in_hand.batch):
             return next(iter(self._side_reader.pieces), None)
+        if piece.unknown_input:
+            self._graph.side_inputs.pass_over(piece)
+            self._advance(in_hand, piece.size)
+            return None
         if taken := self._graph.side_inputs.count_taken(piece):
             self._advance(in_hand, taken)
             return None
