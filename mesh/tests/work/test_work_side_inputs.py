@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 
 import pytest
-from meshfold.core import Graph, Schema, route
+from meshfold.core import Graph, Route, Schema, route
 from meshfold.testing import SimulatedMesh
 from simulated_work import NUMBERS, Declare, Plant, doubling
 
 PRICES = route("plant", "shop", "prices", schema=Schema.int())
+ALL_PRICES = route("plant", "{shop}", "prices", schema=Schema.int())
 BILLS = route("plant", "shop", "bills", schema=Schema.int())
 SEEN_PRICES = route("plant", "shop", "seen", schema=Schema.int())
 BAD_PRICE = 13
@@ -128,3 +129,55 @@ async def test_copies_that_another_version_has_passed_over_are_read_later(plant:
     await plant.store([30])
     await plant.is_well()
     assert (bills[-1], seen) == (8, [7, 8])
+
+
+def watching(prices: Route[int]) -> Declare:
+    def build(graph: Graph) -> None:
+        doubling(slowly)(graph)
+        graph.pipe(prices).map(int).into(SEEN_PRICES)
+
+    return lambda node: node.partitioned("sums", route=NUMBERS, by=int, partitions=1)(build)
+
+
+async def deploy_with_backlog(plant: Plant, declare: Declare) -> None:
+    await plant.store(range(30))
+    await plant.mesh.until(lambda: plant.results)
+    await plant.deploy(declare)
+    await plant.has(list(range(0, 60, 2)))
+
+
+@pytest.mark.parametrize(("before", "after"), [(PRICES, ALL_PRICES), (ALL_PRICES, PRICES)])
+async def test_an_input_may_gain_or_lose_a_placeholder(
+    plant: Plant, before: Route[int], after: Route[int]
+) -> None:
+    seen = plant.collect(SEEN_PRICES)
+    await plant.store([7, 8], PRICES)
+    await plant.workers(watching(before))
+    await deploy_with_backlog(plant, watching(after))
+    assert seen == [7, 8]
+
+
+async def test_events_that_were_stored_again_are_not_taken_again(plant: Plant) -> None:
+    seen = plant.collect(SEEN_PRICES)
+    await plant.workers(watching(ALL_PRICES))
+    for shop in range(20):
+        await plant.store([shop], route("plant", f"s{shop}", "prices", schema=Schema.int()))
+    await plant.mesh.until(lambda: len(seen) == 20)
+    plant.mesh.wipe_broker()
+    await plant.mesh.advance(20)
+    await plant.deploy(version(with_prices=False))
+    await deploy_with_backlog(plant, watching(ALL_PRICES))
+    assert seen == list(range(20))
+
+
+async def test_the_loss_of_the_first_events_of_an_inbox_is_reported(plant: Plant) -> None:
+    await fill_inbox(plant)
+    await plant.store([30])
+    await plant.mesh.advance(0.5)
+    await plant.deploy(version(with_prices=False))
+    await plant.mesh.advance(1)
+    plant.mesh.wipe_broker()
+    await plant.mesh.advance(20)
+    await plant.store([31])
+    await plant.mesh.advance(10)
+    assert "were lost before sums/0" in " ".join((await plant.mesh.status()).warnings)

@@ -150,6 +150,8 @@ class TaskInputs:
             batch = await self.follower.poll(join=True)
             if batch is None:
                 return None
+            if self._reads_inbox:
+                self._count_lost_beginning(batch)
             self._graph.task.stored = StoredSpan(anchor.time_ns, batch.stored_ns)
             in_hand = self._in_hand = _InHand(batch, anchor, deque())
             in_hand.pieces.extend(piece for piece in await self._pieces(batch) if piece.size)
@@ -157,6 +159,13 @@ class TaskInputs:
             for piece in in_hand.pieces:
                 self._graph.dead.remove_those_of(piece.events[self._graph.side_inputs.count_taken(piece) :])
         return await self._next_piece()
+
+    def _count_lost_beginning(self, batch: Batch) -> None:
+        """The follower lets a run begin with any number, but that of an inbox begins with 1."""
+        position = self.follower.position
+        is_first = position.sources[batch.source].ranges[0][0] == batch.first_seq
+        if is_first and not batch.missed and batch.previous_seq != batch.seq:
+            position.missed += batch.first_seq - 1
 
     async def _next_piece(self) -> Piece | None:
         if (in_hand := self._in_hand) is None:
