@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
+import os
 import signal
 import socket
 import subprocess
@@ -17,6 +19,11 @@ from meshfold.core.ports.connectors import Sink, Source
 __all__ = ("ServerProcess", "SinkPeer", "SourcePeer")
 
 START_S: Final = 120.0
+#: Each process has a block of ports, by its id. All are below those that Linux and macOS give to other sockets.
+BLOCK_PORTS: Final = 100
+BLOCK_STARTS: Final = range(10_000, 30_000, BLOCK_PORTS)
+
+_port_offsets = itertools.cycle(range(BLOCK_PORTS))
 
 
 class _Peer(Protocol):
@@ -93,9 +100,15 @@ class ServerProcess:
 
     @staticmethod
     def free_port() -> int:
-        """Return a port that nothing listens on."""
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            return int(listener.getsockname()[1])
+        """Return a port that nothing listens on, and that the system does not give away while the peer is down.
+
+        :raises RuntimeError: if all ports of this process are in use
+        """
+        first = BLOCK_STARTS[os.getpid() % len(BLOCK_STARTS)]
+        for offset in itertools.islice(_port_offsets, BLOCK_PORTS):
+            with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", first + offset)):
+                return first + offset
+        raise RuntimeError(f"the ports {first} to {first + BLOCK_PORTS - 1} are all in use")
 
     async def start(self) -> None:
         """Run the command, and wait until `answers`. Raises `RuntimeError` with its output if it ends before."""
