@@ -134,10 +134,10 @@ def partitioned_specs(
 class _InboxMessage(msgspec.Struct, array_like=True):
     #: the bytes that were sent to this inbox so far
     offset: int
-    #: of the batch that the shuffle had read last, and the tags of all its inputs
+    #: when the shuffle's last batch was stored, and the tags of all its inputs
     stored: StoredSpan
     input_tags: list[bytes]
-    #: of the input, and its described events (see `packed.py`)
+    #: the address of the input, and its described events (see `packed.py`)
     address: str
     body: bytes
     #: the address of the input as it was declared, if it is a side input

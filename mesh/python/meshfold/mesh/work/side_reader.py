@@ -42,7 +42,7 @@ class SideReader:
         self.pieces = deque[Piece]()
 
     async def reach(self, waiting: Piece, inbox: Batch) -> bool:
-        """Read on. Return whether all is done that comes before a piece of the inbox. Raises as `Follower.poll` and `convert`."""
+        """Read on. Return whether the waiting piece of the inbox may be taken now. Raises as `Follower.poll` and `convert`."""
         if self.pieces:
             return False
         side_inputs = self._graph.side_inputs

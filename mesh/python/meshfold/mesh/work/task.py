@@ -84,7 +84,7 @@ class Task(ABC):
 
     def __init__(self, context: TaskContext) -> None:
         self._context = context
-        #: of the batch that it takes now, or took last
+        #: when its current or last batch was stored
         self.stored = _NEVER
 
     @abstractmethod

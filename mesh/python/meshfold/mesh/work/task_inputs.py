@@ -161,7 +161,7 @@ class TaskInputs:
         return await self._next_piece()
 
     def _count_lost_beginning(self, batch: Batch) -> None:
-        """The follower lets a run begin with any number, but that of an inbox begins with 1."""
+        """Count what is missing before the first batch. The follower does not know that an inbox begins at number 1."""
         position = self.follower.position
         is_first = position.sources[batch.source].ranges[0][0] == batch.first_seq
         if is_first and not batch.missed and batch.previous_seq != batch.seq:
