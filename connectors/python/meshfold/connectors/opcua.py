@@ -6,7 +6,7 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import UTC
 from pathlib import Path
 from typing import Any, Final, cast
@@ -20,6 +20,7 @@ from cryptography import x509
 from meshfold.connectors.endpoint import Endpoint
 from meshfold.connectors.inbox import Inbox
 from meshfold.connectors.messages import tag_value
+from meshfold.connectors.opcua_ids import NodeName
 from meshfold.connectors.tls import Tls
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.durations import Duration, positive_ns
@@ -53,7 +54,9 @@ class OpcUa:
     [Reach(effect='connect', target='press.local:4840')]
 
     :param url: `opc.tcp://USER@HOST:PORT/PATH`
-    :param nodes: the id of the node for each key
+    :param nodes: the id of the node for each key, such as `ns=2;i=7` or `nsu=urn:press;s=Load`. Prefer `nsu`: the index of a
+        namespace may change when the server restarts, and that of a URI is looked up at each connection. While the server
+        lacks the URI, the key is bad and its setpoints are rejected
     :param browse: the id of a folder. All variables below it are read, too, with their path as the key, at each connection
     :param writable: as `nodes`, for those that also take setpoints
     :param every: how often the server samples and sends
@@ -78,10 +81,11 @@ class OpcUa:
     ) -> None:
         self._endpoint = Endpoint.parse(url, {"opc.tcp": 4840}, tls)
         self.reaches = [self._endpoint.reach]
-        self._writable = {key: _node_id(text) for key, text in (writable or {}).items()}
-        self._named = {key: _node_id(text) for key, text in (nodes or {}).items()} | self._writable
+        self._writable = {key: NodeName.parse(text, "writable") for key, text in (writable or {}).items()}
+        self._named = {key: NodeName.parse(text, "nodes") for key, text in (nodes or {}).items()}
+        self._named |= self._writable
         self.tag_keys = tuple(self._named)
-        self._folder = None if browse is None else _node_id(browse)
+        self._folder = None if browse is None else NodeName.parse(browse, "browse")
         if not self._named and browse is None:
             raise ConfigError(
                 "there is nothing to read", fix="name nodes, or a folder to browse", item="nodes"
@@ -115,11 +119,9 @@ class OpcUa:
             raise ConnectionError(
                 "the server refuses a secure channel: does each side trust the other's certificate?"
             ) from None
-        #: the keys of each node, and the nodes that are not subscribed
+        #: the keys of each node, and the node of each key that is not subscribed
         self._keys: dict[Any, list[str]] = {}
-        for key, node in (await self._browsed() | self._named).items():
-            self._keys.setdefault(node, []).append(key)
-        self._missing = list(self._keys)
+        self._missing = await self._browsed() | self._named
         self._subscription = await client.create_subscription(self._every_s * 1000, self)
         await self._subscription.subscribe_data_change(
             client.get_node(ObjectIds.Server_ServerStatus_CurrentTime), sampling_interval=1000
@@ -136,52 +138,69 @@ class OpcUa:
             SecurityPolicyBasic256Sha256, str(tls.cert), str(tls.key), server_certificate=str(tls.ca)
         )
 
-    async def _browsed(self) -> dict[str, Any]:
-        variables: dict[str, Any] = {}
-        waiting = deque([] if self._folder is None else [("", self._folder)])
-        visited = {self._folder}
+    async def _browsed(self) -> dict[str, NodeName]:
+        if self._folder is None:
+            return {}
+        namespaces = await self._client.get_namespace_array()
+        root = self._folder.resolve(namespaces)
+        if root is None:
+            raise ConfigError(_lacks(self._folder), fix="correct the id of the folder", item="browse")
+        variables: dict[str, NodeName] = {}
+        waiting = deque([("", root)])
+        visited = {root}
         while waiting:
             prefix, folder = waiting.popleft()
             for child in await self._client.get_node(folder).get_children_descriptions():
-                node = ua.NodeId(child.NodeId.Identifier, child.NodeId.NamespaceIndex)
+                name = NodeName.of_reference(child.NodeId)
+                node = None if name is None else name.resolve(namespaces)
                 # Namespace 0 has the server's own nodes, and properties such as units.
                 if (
-                    node in visited
+                    name is None
+                    or node is None
+                    or node in visited
                     or not node.NamespaceIndex
                     or child.ReferenceTypeId == ua.NodeId(ObjectIds.HasProperty)
                 ):
                     continue
                 visited.add(node)
                 if child.NodeClass == ua.NodeClass.Variable:
-                    variables[prefix + child.BrowseName.Name] = node
+                    variables[prefix + child.BrowseName.Name] = name
                 elif child.NodeClass == ua.NodeClass.Object:
                     waiting.append((f"{prefix}{child.BrowseName.Name}/", node))
             if len(visited) > BROWSED_MAX:
                 raise ConfigError(
                     f"the folder has more than {BROWSED_MAX} nodes", fix="name a smaller one", item="browse"
                 )
-        if self._folder is not None and not variables:
-            raise ConfigError(f"the server has no variable below {self._folder.to_string()}", item="browse")
+        if not variables:
+            raise ConfigError(f"the server has no variable below {root.to_string()}", item="browse")
         return variables
 
     async def _subscribe(self) -> None:
+        """Subscribe to the nodes of the missing keys. The namespaces are read each time, because a server can add some."""
         self._again_s = time.monotonic() + AGAIN_S
-        for first in reversed(range(0, len(self._missing), REQUEST_MAX)):
-            nodes = self._missing[first : first + REQUEST_MAX]
+        namespaces = await _namespaces(self._client, self._missing.values())
+        wanted: dict[Any, list[str]] = {}
+        for key, name in self._missing.items():
+            if (node := name.resolve(namespaces)) is None:
+                self._inbox.put(Reading(key=key, quality="bad", reason=_lacks(name)))
+            else:
+                wanted.setdefault(node, []).append(key)
+        all_nodes = list(wanted)
+        for first in range(0, len(all_nodes), REQUEST_MAX):
+            nodes = all_nodes[first : first + REQUEST_MAX]
+            for node in nodes:
+                self._keys[node] = list(dict.fromkeys([*self._keys.get(node, ()), *wanted[node]]))
             results = await self._subscription.subscribe_data_change(
                 list(map(self._client.get_node, nodes)),
                 queuesize=QUEUE_SIZE,
                 sampling_interval=self._every_s * 1000,
             )
-            refused = {
-                node: code
-                for node, code in zip(nodes, results, strict=True)
-                if isinstance(code, ua.StatusCode)
-            }
-            self._missing[first : first + REQUEST_MAX] = refused
-            for node, code in refused.items():
-                for key in self._keys[node]:
-                    self._inbox.put(Reading(key=key, quality="bad", reason=code.name))
+            for node, result in zip(nodes, results, strict=True):
+                for key in wanted[node]:
+                    if isinstance(result, ua.StatusCode):
+                        self._inbox.put(Reading(key=key, quality="bad", reason=result.name))
+                    else:
+                        del self._missing[key]
 
     def datachange_notification(self, node: Any, value: Any, data: Any) -> None:
         """Called by the library for each change."""
@@ -225,11 +244,16 @@ class OpcUa:
     async def write(self, key: str, value: Any) -> Any:
         """Write a variable once, in its own data type, and return the value that is then read from it.
 
-        :raises Rejected: if it is not writable, cannot have the value, or the server refuses
+        :raises Rejected: if it is not writable, cannot have the value, or the server lacks its namespace or refuses
         """
         if key not in self._writable:
             raise Rejected(f"there is no writable node {key!r:.80}")
-        node = self._client.get_node(self._writable[key])
+        client = self._client
+        name = self._writable[key]
+        node_id = name.resolve(await _namespaces(client, [name]))
+        if node_id is None:
+            raise Rejected(f"{key} cannot be written: {_lacks(name)}")
+        node = client.get_node(node_id)
         try:
             variant = _variant(value, await node.read_data_type_as_variant_type())
         except ua.UaStatusCodeError as error:
@@ -256,13 +280,14 @@ class OpcUa:
                 client.disconnect_socket()
 
 
-def _node_id(text: str) -> Any:
-    try:
-        return ua.NodeId.from_string(text)
-    except ua.UaError:
-        raise ConfigError(
-            f"{text!r:.100} is not the id of a node", fix="write ns=2;s=NAME", item="nodes"
-        ) from None
+async def _namespaces(client: Any, names: Iterable[NodeName]) -> list[str]:
+    """Return the namespace array of the server. It is not read if none of the names has a URI."""
+    has_uri = any(isinstance(name.namespace, str) for name in names)
+    return list(await client.get_namespace_array()) if has_uri else []
+
+
+def _lacks(name: NodeName) -> str:
+    return f"the server has no namespace {name.namespace!s:.200}"
 
 
 def _variant(value: Any, kind: Any) -> Any:
