@@ -23,9 +23,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from meshfold.core import EffectDenied, EncodeError, Event, Graph, WiringError
 from meshfold.core.actors import Effects, Network, template
-from meshfold.core.actors.catalog import disk
-from meshfold.core.actors.catalog.disk import Draft, open_to_read
+from meshfold.core.actors.catalog.draft import Draft
 from meshfold.core.actors.streams.frames import DATA, END, ERROR, FRAMES, Frame
+from meshfold.core.folder import open_to_read
 from template_rig import PATIENCE, Rig
 
 LOOPBACK = Effects(http=["127.0.0.1:*"], listen=["127.0.0.1:*"])
@@ -445,15 +445,16 @@ def test_a_value_that_was_half_appended_during_a_crash_is_removed(
     path.write_bytes(b"one")
     # The kernel kills a process that writes beyond its limit for the size of files.
     program = """if True:
-        import os, pathlib, resource, runpy, signal, sys
-        draft = runpy.run_path(sys.argv[1])["Draft"](pathlib.Path(sys.argv[2]), make_folders=False)
+        import os, pathlib, resource, signal, sys
+        from meshfold.core.actors.catalog.draft import Draft
+        draft = Draft(pathlib.Path(sys.argv[1]), make_folders=False)
         draft.file.write(b"two and more")
         signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         sys.addaudithook(lambda event, _: event == "os.rename" and resource.setrlimit(resource.RLIMIT_FSIZE, (6, 6)))
         draft.append()
     """
-    subprocess.run([sys.executable, "-c", program, disk.__file__, path], check=False)
+    subprocess.run([sys.executable, "-c", program, path], check=False)
     assert path.read_bytes() == b"onetwo"
     path.write_bytes(b"onetwo" + meanwhile)
     with Rig("write_file", {"path": path, "append": True}, effects=Effects(files=[tmp_path])):

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import threading
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import can
 import cantools
 from cantools.errors import Error
+from meshfold.connectors.allowed_path import AllowedPath, PathSetting
 from meshfold.connectors.endpoint import Reach
 from meshfold.connectors.inbox import Inbox
 from meshfold.core.concurrency.tasks import uninterrupted
@@ -50,7 +51,7 @@ class CanBus:
         self,
         channel: str,
         *,
-        dbc: Path | str,
+        dbc: PathSetting,
         interface: str = "socketcan",
         messages: Sequence[str] | None = None,
         bitrate: int | None = None,
@@ -63,7 +64,8 @@ class CanBus:
         if bitrate is not None:
             self._options["bitrate"] = bitrate
         try:
-            database: Any = cantools.database.load_string(Path(dbc).read_text("cp1252", "replace"), "dbc")
+            text = io.TextIOWrapper(io.BytesIO(AllowedPath.of(dbc).read()), "cp1252", "replace").read()
+            database: Any = cantools.database.load_string(text, "dbc")
         except (OSError, Error) as error:
             reason = getattr(error, "strerror", None) or "it is not a valid DBC file"
             raise ConfigError(f"cannot read {dbc}: {reason}", item="dbc") from None

@@ -71,12 +71,8 @@ class _Cluster:
             "enable.metrics.push": False,
         }
         if tls is not None:
-            files = {
-                "ssl.ca.location": tls.ca,
-                "ssl.certificate.location": tls.cert,
-                "ssl.key.location": tls.key,
-            }
-            settings |= {name: str(path) for name, path in files.items() if path is not None}
+            names = ("ssl.ca.location", "ssl.certificate.location", "ssl.key.location")
+            settings |= {name: path for name, path in zip(names, tls.file_names(), strict=True) if path}
         if self.password is not None:
             settings["sasl.mechanism"] = self.mechanism
             settings["sasl.username"] = self.endpoints[0].user

@@ -9,9 +9,9 @@ import struct
 import sys
 import time
 from collections.abc import Awaitable, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Final, Literal
 
+from meshfold.connectors.allowed_path import PathSetting
 from meshfold.connectors.endpoint import Endpoint, Reach
 from meshfold.connectors.messages import tag_value
 from meshfold.connectors.modbus_tags import Block, blocks_of, read_tags
@@ -71,7 +71,7 @@ class Modbus:
         self,
         url: str,
         *,
-        tags: Path | str | Sequence[Mapping[str, Any]],
+        tags: PathSetting | Sequence[Mapping[str, Any]],
         every: Duration = "1s",
         timeout: Duration = "1s",
         tls: Tls | None = None,

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import csv
+import io
 import math
 import struct
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
+from meshfold.connectors.allowed_path import AllowedPath, PathSetting
 from meshfold.core.errors import ConfigError, Rejected
 
 __all__ = ("Block", "Tag", "blocks_of", "read_tags")
@@ -151,12 +152,12 @@ def blocks_of(tags: Iterable[Tag]) -> list[Block]:
     return blocks
 
 
-def read_tags(given: Path | str | Sequence[Mapping[str, Any]]) -> dict[str, Tag]:
+def read_tags(given: PathSetting | Sequence[Mapping[str, Any]]) -> dict[str, Tag]:
     """Return tags by key, from a list or from a CSV file with their fields as its first line.
 
     :raises ConfigError: if the file cannot be read, there is no tag, or one is invalid
     """
-    rows = _csv_rows(Path(given)) if isinstance(given, Path | str) else given
+    rows = _csv_rows(AllowedPath.of(given)) if isinstance(given, PathSetting) else given
     tags: list[Tag] = []
     for number, row in enumerate(rows, 1):
         try:
@@ -169,9 +170,9 @@ def read_tags(given: Path | str | Sequence[Mapping[str, Any]]) -> dict[str, Tag]
     return {tag.key: tag for tag in tags}
 
 
-def _csv_rows(path: Path) -> list[dict[str, Any]]:
+def _csv_rows(path: AllowedPath) -> list[dict[str, Any]]:
     try:
-        with path.open(encoding="utf-8-sig", newline="") as file:
+        with io.StringIO(path.read().decode("utf-8-sig"), newline="") as file:
             reader = csv.DictReader(file, skipinitialspace=True)
             if "key" not in (reader.fieldnames or ()):
                 raise ConfigError(f"the first line of {path} has no column `key`", item="tags")

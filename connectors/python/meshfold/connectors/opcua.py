@@ -8,15 +8,16 @@ import time
 from collections import deque
 from collections.abc import Iterable, Mapping
 from datetime import UTC
-from pathlib import Path
 from typing import Any, Final, cast
 
 from asyncua import ua
 from asyncua.client.client import Client
 from asyncua.crypto.security_policies import SecurityPolicyBasic256Sha256
+from asyncua.crypto.uacrypto import CertProperties
 from asyncua.ua.attribute_ids import AttributeIds
 from asyncua.ua.object_ids import ObjectIds
 from cryptography import x509
+from meshfold.connectors.allowed_path import AllowedPath
 from meshfold.connectors.endpoint import Endpoint
 from meshfold.connectors.inbox import Inbox
 from meshfold.connectors.messages import tag_value
@@ -130,13 +131,12 @@ class OpcUa:
         self._heard_s = time.monotonic()
 
     async def _secure(self, tls: Tls) -> None:
-        own = x509.load_pem_x509_certificate(await asyncio.to_thread(Path(str(tls.cert)).read_bytes))
+        ca, cert, key = await asyncio.to_thread(_contents, tls)
+        own = x509.load_pem_x509_certificate(cert.path_or_content)
         names = own.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         for uri in names.get_values_for_type(x509.UniformResourceIdentifier):
             self._client.application_uri = uri
-        await self._client.set_security(
-            SecurityPolicyBasic256Sha256, str(tls.cert), str(tls.key), server_certificate=str(tls.ca)
-        )
+        await self._client.set_security(SecurityPolicyBasic256Sha256, cert, key, server_certificate=ca)
 
     async def _browsed(self) -> dict[str, NodeName]:
         if self._folder is None:
@@ -278,6 +278,12 @@ class OpcUa:
                 await client.disconnect()
             finally:
                 client.disconnect_socket()
+
+
+def _contents(tls: Tls) -> list[Any]:
+    """Read `ca`, `cert` and `key` for the library."""
+    files = [AllowedPath.of(given).read() for given in (tls.ca, tls.cert, tls.key) if given is not None]
+    return [CertProperties(data, "pem" if b"-----BEGIN" in data else "der") for data in files]
 
 
 async def _namespaces(client: Any, names: Iterable[NodeName]) -> list[str]:

@@ -2,28 +2,38 @@
 
 A file is written under a hidden name. Then the position is saved, together with that name, and then the file gets its real name.
 So the position alone decides what was written, and whoever takes finished files away changes nothing.
+Others may write to the folder, so the saved name is used only if this sink could have made it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import re
 import threading
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
+from meshfold.connectors.allowed_path import AllowedPath, PathSetting
 from meshfold.connectors.endpoint import Reach
 from meshfold.core import Event
 from meshfold.core.concurrency.tasks import uninterrupted
-from meshfold.core.errors import DecodeError, Rejected
+from meshfold.core.errors import DecodeError, Rejected, StoreDamaged
+from meshfold.core.folder import Folder
 from meshfold.core.history.arrow_files import ParquetFile
 from meshfold.core.history.layout import Layout
 from meshfold.core.ports.connectors import Setup
 
 __all__ = ("Parquet",)
+
+_POSITION_BYTES_MAX: Final = 64 << 20
+#: Only the node's user and group can read the files.
+_FILE_ACCESS: Final = 0o640
+_FOLDER_ACCESS: Final = 0o750
+#: What follows the name of the sink in that of a file.
+_ENDING: Final = r"-[0-9]{8}T[0-9]{6}\.[0-9]{6}Z-[0-9a-f]{8}\.parquet"
 
 
 class _Written(msgspec.Struct):
@@ -49,34 +59,52 @@ class Parquet:
     batch = 65_536
     linger = "5m"
 
-    def __init__(self, folder: Path | str) -> None:
-        self._folder = Path(folder).absolute()
+    def __init__(self, folder: PathSetting) -> None:
+        self._folder = AllowedPath.of(folder)
         self.reaches = [Reach("files", str(self._folder))]
         #: a write that was given up may still run in its thread
         self._lock = threading.Lock()
 
     async def open(self, setup: Setup) -> bytes | None:
-        """See `Sink.open`."""
+        """See `Sink.open`. Raises `StoreDamaged` if this sink has not written the file with its position."""
         self._name = setup.name
         self._schema = setup.route.schema
         self._hidden = f".{setup.name}-{setup.route.tag.hex()}"
         return await asyncio.to_thread(self._recover)
 
-    def _path(self, ending: str) -> Path:
-        return self._folder / f"{self._hidden}.{ending}"
-
     def _recover(self) -> bytes | None:
         with self._lock:
-            self._folder.mkdir(mode=0o750, exist_ok=True)
-            try:
-                written = msgspec.json.decode(self._path("position").read_bytes(), type=_Written)
-            except FileNotFoundError:
-                written = None
-            if written is not None and self._path(f"{written.file}.part").exists():
-                self._reveal(written.file)
-            for unfinished in self._folder.glob(f"{self._hidden}.*.part"):
-                unfinished.unlink()
+            path = self._folder.folder()
+            with Folder(path.parent) as parent:
+                parent.make_folder(path.name, access=_FOLDER_ACCESS)
+            with Folder(path) as folder:
+                written = self._written(folder)
+                if written is not None and folder.status(self._part(written.file)) is not None:
+                    folder.replace(self._part(written.file), written.file)
+                for name in folder.names():
+                    if name.startswith(f"{self._hidden}.") and name.endswith(".part"):
+                        folder.remove(name)
             return None if written is None else written.position
+
+    def _part(self, name: str) -> str:
+        return f"{self._hidden}.{name}.part"
+
+    def _written(self, folder: Folder) -> _Written | None:
+        name = f"{self._hidden}.position"
+        try:
+            written = msgspec.json.decode(folder.read(name, _POSITION_BYTES_MAX), type=_Written)
+        except FileNotFoundError:
+            return None
+        except (msgspec.MsgspecError, UnicodeError, RecursionError):
+            written = None
+        if written is None or not re.fullmatch(re.escape(self._name) + _ENDING, written.file):
+            raise StoreDamaged(
+                f"{folder.path / name} is not a position that this sink has written",
+                fix="find out what else writes to the folder. If you remove the file, events may be written twice",
+                path=str(folder.path / name),
+                offset=0,
+            )
+        return written
 
     async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
         """See `Sink.write`."""
@@ -84,10 +112,11 @@ class Parquet:
 
     def _write(self, events: Sequence[Event[Any]], position: bytes) -> None:
         name = f"{self._name}-{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}-{os.urandom(4).hex()}.parquet"
-        part = self._path(f"{name}.part")
-        with self._lock:
+        part = self._part(name)
+        note = self._part("position")
+        with self._lock, Folder(self._folder.folder()) as folder:
             try:
-                with open(part, "xb", opener=_for_the_group) as file:
+                with folder.open(part, "xb", access=_FILE_ACCESS) as file:
                     rows = ParquetFile(file, Layout(self._schema, events[0]))
                     try:
                         rows.write(events)
@@ -96,31 +125,16 @@ class Parquet:
                     file.flush()
                     os.fsync(file.fileno())
             except DecodeError as error:
-                part.unlink()
+                folder.remove(part)
                 raise Rejected(error.what) from None
-            with open(self._path("position.part"), "wb", opener=_for_the_group) as note:
-                note.write(msgspec.json.encode(_Written(position, name)))
-                note.flush()
-                os.fsync(note.fileno())
-            self._sync_folder()
-            self._path("position.part").replace(self._path("position"))
-            self._sync_folder()
-            self._reveal(name)
-
-    def _reveal(self, name: str) -> None:
-        self._path(f"{name}.part").rename(self._folder / name)
-        self._sync_folder()
-
-    def _sync_folder(self) -> None:
-        descriptor = os.open(self._folder, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+            folder.remove(note)
+            with folder.open(note, "xb", access=_FILE_ACCESS) as file:
+                file.write(msgspec.json.encode(_Written(position, name)))
+                file.flush()
+                os.fsync(file.fileno())
+            folder.sync()
+            folder.replace(note, f"{self._hidden}.position")
+            folder.replace(part, name)
 
     async def close(self) -> None:
         """Do nothing: no file stays open."""
-
-
-def _for_the_group(path: str, flags: int) -> int:
-    return os.open(path, flags | os.O_NOFOLLOW, 0o640)

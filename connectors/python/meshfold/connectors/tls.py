@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import ssl
 from dataclasses import dataclass
-from pathlib import Path
 
+from meshfold.connectors.allowed_path import AllowedPath, PathSetting
 from meshfold.core.errors import ConfigError
 
 __all__ = ("Tls",)
@@ -24,17 +24,30 @@ class Tls:
     :raises ConfigError: if there is a key without a certificate
     """
 
-    ca: Path | str | None = None
-    cert: Path | str | None = None
-    key: Path | str | None = None
+    ca: PathSetting | None = None
+    cert: PathSetting | None = None
+    key: PathSetting | None = None
 
     def __post_init__(self) -> None:
         if self.key is not None and self.cert is None:
             raise ConfigError("a key needs its certificate", fix="pass cert=, too", item="tls")
 
+    def file_names(self) -> tuple[str | None, str | None, str | None]:
+        """Return the names of `ca`, `cert` and `key` for a library that is about to read them.
+
+        :raises OSError: if one is not a regular file
+        :raises EffectDenied: if a gateway file has named one, and it no longer leads to an allowed file
+        """
+        ca, cert, key = (
+            None if given is None else AllowedPath.of(given).file_name()
+            for given in (self.ca, self.cert, self.key)
+        )
+        return ca, cert, key
+
     def client_context(self) -> ssl.SSLContext:
-        """Return the context for a connection to a server. Raises `OSError` if a file cannot be used."""
-        context = ssl.create_default_context(cafile=self.ca)
-        if self.cert is not None:
-            context.load_cert_chain(self.cert, self.key, password="")
+        """Return the context for a connection to a server. Raises as `file_names`, and `OSError` if a file cannot be used."""
+        ca, cert, key = self.file_names()
+        context = ssl.create_default_context(cafile=ca)
+        if cert is not None:
+            context.load_cert_chain(cert, key, password="")
         return context

@@ -8,14 +8,15 @@ import hmac
 import socket
 import ssl
 from collections.abc import AsyncIterator, Generator, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import uvicorn
 import websockets
+from meshfold.connectors.allowed_path import AllowedPath, PathSetting
 from meshfold.connectors.endpoint import Reach
 from meshfold.connectors.messages import envelope_of
 from meshfold.connectors.tls import Tls
+from meshfold.connectors.web_pages import Pages
 from meshfold.core import Event
 from meshfold.core.actors.effects import split_address
 from meshfold.core.concurrency.scope import Scope
@@ -26,7 +27,6 @@ from starlette.applications import Starlette
 from starlette.requests import HTTPConnection, Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route, WebSocketRoute
-from starlette.staticfiles import StaticFiles
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 __all__ = ("WebFeed",)
@@ -103,7 +103,7 @@ class WebFeed:
         self,
         listen: str,
         *,
-        pages: Path | str | None = None,
+        pages: PathSetting | None = None,
         token: Secret | None = None,
         origins: Sequence[str] = (),
         tls: Tls | None = None,
@@ -117,7 +117,7 @@ class WebFeed:
             )
         if tls is not None and tls.cert is None:
             raise ConfigError("a server needs cert and key", item="tls")
-        self._pages = pages
+        self._pages = None if pages is None else AllowedPath.of(pages)
         self._secret = token
         self._origins = tuple(origins)
         self._tls = tls
@@ -134,7 +134,7 @@ class WebFeed:
             raise ConfigError("the token is empty", item="token")
         routes: list[BaseRoute] = [Route("/events", self._events), WebSocketRoute("/ws", self._socket)]
         if self._pages is not None:
-            routes.append(Mount("/", StaticFiles(directory=self._pages, html=True)))
+            routes.append(Mount("/", Pages(self._pages)))
         options: dict[str, Any] = {
             "log_config": None,
             "access_log": False,
@@ -142,11 +142,8 @@ class WebFeed:
             "ws_max_size": 4096,
         }
         if (tls := self._tls) is not None:
-            options |= {
-                "ssl_certfile": tls.cert,
-                "ssl_keyfile": tls.key,
-                "ssl_ca_certs": tls.ca and str(tls.ca),
-            }
+            ca, cert, key = tls.file_names()
+            options |= {"ssl_certfile": cert, "ssl_keyfile": key, "ssl_ca_certs": ca}
             options["ssl_cert_reqs"] = ssl.CERT_NONE if tls.ca is None else ssl.CERT_REQUIRED
         config = uvicorn.Config(
             Starlette(routes=routes), ws="websockets-sansio", timeout_graceful_shutdown=1, **options

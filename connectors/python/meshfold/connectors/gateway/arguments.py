@@ -16,6 +16,7 @@ from pathlib import Path
 from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
+from meshfold.connectors.allowed_path import AllowedPath
 from meshfold.connectors.endpoint import Reach
 from meshfold.connectors.tls import Tls
 from meshfold.core.actors import Effects
@@ -38,7 +39,7 @@ class Arguments:
         self._effects = effects
         self._require = require
         #: the files that the last connector has read, such as its tags
-        self.files: list[Path] = []
+        self.files: list[AllowedPath] = []
 
     def make(self, kind: Any, config: Mapping[str, Any]) -> Any:
         """Return a connector.
@@ -84,9 +85,10 @@ class Arguments:
                 raise unknown("setting", f"{name}.{key}", [f"{name}.{own}" for own in ("ca", "cert", "key")])
             return Tls(**{key: self._path(text, may_be_secret=True) for key, text in files.items()})
         if Path in members and isinstance(given, str):
-            self.files.append(self._path(given, may_be_secret=False))
-            return self.files[-1]
-        plain = [member for member in members if member not in (Path, timedelta)]
+            allowed = self._path(given, may_be_secret=False)
+            self.files.append(allowed)
+            return allowed if AllowedPath in members else allowed.path
+        plain = [member for member in members if member not in (Path, AllowedPath, timedelta)]
         return convert(given, functools.reduce(operator.or_, plain or [str]), where)
 
     def _secret(self, where: str, given: object) -> Callable[[], str]:
@@ -107,17 +109,23 @@ class Arguments:
         self._require(Reach("secrets", target))
         return functools.partial(self._effects.reveal, reference)
 
-    def _path(self, text: str, *, may_be_secret: bool) -> Path:
+    def _path(self, text: str, *, may_be_secret: bool) -> AllowedPath:
         if not text.isprintable():
             raise WiringError(f"{text!r:.100} is not a path", item="config")
-        path = self._folder / text
-        real = Path(os.path.realpath(path))
-        if self._is_secret(real):
-            if not may_be_secret:
-                raise WiringError(f"{text} is in the folder of secrets", item="config")
-        elif not real.is_relative_to(os.path.realpath(self._folder)):
+
+        def check_folder(real: Path) -> None:
             self._require(Reach("files", str(real)))
-        return path
+
+        def check_file(real: Path) -> None:
+            if self._is_secret(real):
+                if not may_be_secret:
+                    raise WiringError(f"{text} is in the folder of secrets", item="config")
+            elif not real.is_relative_to(os.path.realpath(self._folder)):
+                check_folder(real)
+
+        path = self._folder / text
+        check_file(Path(os.path.realpath(path)))
+        return AllowedPath(path, check_file, check_folder)
 
     def _is_secret(self, path: Path) -> bool:
         try:

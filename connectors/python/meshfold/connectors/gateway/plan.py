@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from meshfold.connectors.allowed_path import AllowedPath
 from meshfold.connectors.catalog import Kind, extra_of, find_class
 from meshfold.connectors.endpoint import Reach
 from meshfold.connectors.gateway.arguments import Arguments
@@ -16,7 +17,7 @@ from meshfold.connectors.gateway.document import SinkEntry, SourceEntry, read_do
 from meshfold.core import Graph, Route, WriteBinding
 from meshfold.core.actors import Effects, Network
 from meshfold.core.actors.files.loader import Loader, PackSource
-from meshfold.core.actors.files.syntax import located, read_file
+from meshfold.core.actors.files.syntax import located
 from meshfold.core.actors.names import unknown
 from meshfold.core.actors.spec import ConnectionSpec, NetworkSpec, Placement
 from meshfold.core.errors import EffectDenied, MeshfoldError, WiringError
@@ -55,8 +56,8 @@ class Planned(NamedTuple):
 def digest_of(path: Path) -> bytes:
     """Return what changes with the content of a file. It is empty for a folder, or a file that cannot be read."""
     try:
-        return hashlib.sha256(read_file(path)).digest()
-    except WiringError:
+        return hashlib.sha256(AllowedPath(path).read()).digest()
+    except OSError:
         return b""
 
 
@@ -136,7 +137,7 @@ class Plan:
         try:
             connector = self._arguments.make(find_class(kind, entry.use), entry.config)
         finally:
-            digests = {path: digest_of(path) for path in self._arguments.files}
+            digests = {named.path: digest_of(named.path) for named in self._arguments.files}
             self.digests |= digests
         options = {
             option: given

@@ -37,6 +37,7 @@ from meshfold.core.actors.streams.reader import ByteStream
 from meshfold.core.actors.streams.writer import StreamWriter as StreamWriter
 from meshfold.core.actors.tick import Sender as Sender
 from meshfold.core.actors.tick import Tick
+from meshfold.core.folder import Folder as Folder
 from meshfold.core.model.failure_policy import DeadLetter, Restart, Skip, Stop
 from meshfold.core.model.failure_policy import Policy as Policy
 from meshfold.core.model.failure_policy import Retry as Retry

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import io
 import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 from urllib.parse import urlsplit
 
 from meshfold.core.errors import EffectDenied, WiringError
+from meshfold.core.folder import Folder, open_to_read
 
 __all__ = ("Effects", "split_address", "split_url")
 
@@ -67,7 +69,7 @@ class Effects:
             split_address(address)
 
     def check_path(self, path: str | os.PathLike[str]) -> Path:
-        """Return the absolute path without links.
+        """Return the absolute path without links. To open it, use `open_file` or `open_folder`: a link may appear after this check.
 
         :raises EffectDenied: if that is not within `files`, or is within `secrets`
         """
@@ -80,6 +82,23 @@ class Effects:
                 target=str(real),
             )
         return real
+
+    def open_file(self, path: str | os.PathLike[str]) -> BinaryIO:
+        """Open a regular file to read it.
+
+        :raises EffectDenied: as `check_path`
+        :raises OSError: if it cannot be opened, is of another kind, or a link has appeared in its path since the check
+        """
+        return open_to_read(self.check_path(path))
+
+    def open_folder(self, path: str | os.PathLike[str], *, make: bool = False) -> Folder:
+        """Return the handle of a folder, which reaches only the files in it. Close it after use.
+
+        :param make: create it and its parents if they are missing
+        :raises EffectDenied: as `check_path`, and if it has secrets in it
+        :raises OSError: as `open_file`
+        """
+        return Folder(self._check_whole(path), make=make)
 
     def check_device(self, path: str | os.PathLike[str]) -> Path:
         """Return the absolute path of a device, without links.
@@ -111,7 +130,11 @@ class Effects:
         if kind == "$env" and f"${name}" not in self.secrets:
             raise _denied("secrets", f"${name}")
         try:
-            text = os.environ[name] if kind == "$env" else self.check_secret(name).read_text("utf-8")
+            if kind == "$env":
+                text = os.environ[name]
+            else:
+                with io.TextIOWrapper(open_to_read(self.check_secret(name)), "utf-8") as file:
+                    text = file.read()
         except (KeyError, OSError, UnicodeError) as error:
             what = f"the secret {name:.300} cannot be read ({type(error).__name__})"
             raise WiringError(what, fix="provide it as a text", item="secret") from None
@@ -174,7 +197,7 @@ class Effects:
         if not is_variable:
             checks[effect](target)
 
-    def _check_whole(self, path: str) -> None:
+    def _check_whole(self, path: str | os.PathLike[str]) -> Path:
         """Check a file, or a folder for somebody who does not ask again for each file in it."""
         real = self.check_path(path)
         if any(Path(secret).is_relative_to(real) for secret in self._secret_paths()):
@@ -184,6 +207,7 @@ class Effects:
                 effect="secrets",
                 target=str(real),
             )
+        return real
 
     def _check(self, effect: str, allowed: Sequence[str], host: str, port: int) -> None:
         if not {(host, port), (host, None)} & set(map(split_address, allowed)):

@@ -6,12 +6,11 @@ import functools
 import re
 import threading
 from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import Any, BinaryIO, ClassVar, Final
 
 import numpy
 from meshfold.core import Event, Schema
-from meshfold.core.actors import Actor, In, Out, Tick
+from meshfold.core.actors import Actor, Effects, In, Out, Tick
 from meshfold.core.errors import MeshfoldError, WiringError
 from meshfold.library.inference.model import Model
 from meshfold.library.parameters import Count, Settings, effects_of
@@ -107,10 +106,10 @@ class Onnx(Actor):
     def always_emits(self) -> Sequence[str]:
         return list(self._layouts[1])
 
-    def _path(self) -> Path:
+    def _open(self) -> BinaryIO:
         config = self.config
         if config.hub is None:
-            return effects_of(self).check_path(config.file)
+            return effects_of(self).open_file(config.file)
         from huggingface_hub import constants, hf_hub_download
 
         effects_of(self).check_url(constants.ENDPOINT)
@@ -121,11 +120,13 @@ class Onnx(Actor):
         ):
             raise ValueError("file and revision must be names within the repository")
         # The operator's own token is not for whoever has written the network.
-        return Path(hf_hub_download(config.hub, config.file, revision=config.revision, token=False))
+        cached = hf_hub_download(config.hub, config.file, revision=config.revision, token=False)
+        return Effects(files=[cached]).open_file(cached)
 
     def _load_file(self) -> Model:
         try:
-            return Model(self._path().read_bytes(), self.config.providers, self.config.threads)
+            with self._open() as file:
+                return Model(file.read(), self.config.providers, self.config.threads)
         except MeshfoldError:
             raise
         except Exception as error:

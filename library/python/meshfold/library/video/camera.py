@@ -97,7 +97,7 @@ class Camera(Actor):
             self._password()
             return functools.partial(open_stream, config.source, config.user, self._password, config.timeout)
         if not config.source.startswith("/dev/") or config.source.startswith("/dev/shm/"):
-            return functools.partial(open_file, effects.check_path(config.source))
+            return functools.partial(open_file, effects, str(effects.check_path(config.source)))
         mode = {"video_size": "{}x{}".format(*config.size)} if config.size else {}
         mode |= {"framerate": f"{config.rate:g}"} if config.rate else {}
         return functools.partial(open_device, effects.check_device(config.source), mode, config.timeout)

@@ -39,7 +39,7 @@ class _Recorder(Actor):
         self._seen: dict[str | None, int] = {}
 
     def check_effects(self) -> None:
-        effects_of(self).check_path(self.config.folder)
+        effects_of(self).check("files", self.config.folder)
 
     def _admit(self, tick: Tick[None], event: Event[Image]) -> None:
         """Note a frame, and complete the file of its key if the frame does not belong there."""
@@ -57,8 +57,8 @@ class _Recorder(Actor):
     def _write(self, tick: Tick[None], event: Event[Image]) -> Recording:
         try:
             if event.key not in self._open:
-                folder = effects_of(self).check_path(self.config.folder)
-                self._open[event.key] = Recording(folder, self.config.codec, event)
+                with effects_of(self).open_folder(self.config.folder, make=True) as folder:
+                    self._open[event.key] = Recording(folder, self.config.codec, event)
             self._open[event.key].add(event)
         except (OSError, FFmpegError) as error:
             tick.problems.report(

@@ -7,13 +7,13 @@ import itertools
 import os
 from datetime import UTC, datetime
 from fractions import Fraction
-from pathlib import Path
 from typing import Any, BinaryIO, Final
 from urllib.parse import quote
 
 import av
 import msgspec
 from meshfold.core import Event
+from meshfold.core.actors import Folder
 from meshfold.library.records import Image
 
 __all__ = ("Recorded", "Recording", "time_of")
@@ -43,20 +43,19 @@ def time_of(event: Event[Image]) -> int:
     return event.time if event.value.time is None else event.value.time
 
 
-def _create(folder: Path, key: str | None, time: int) -> BinaryIO:
-    folder.mkdir(parents=True, exist_ok=True)
+def _create(folder: Folder, key: str | None, time: int) -> BinaryIO:
     prefix = "" if key is None else f"{quote(key, safe='')[:100]}-"
     name = f"{prefix}{datetime.fromtimestamp(time // 10**9, UTC):%Y%m%dT%H%M%SZ}"
     for number in itertools.count():
         with contextlib.suppress(FileExistsError):
-            return (folder / f"{name}{f'-{number}' if number else ''}.mp4").open("xb")
+            return folder.open(f"{name}{f'-{number}' if number else ''}.mp4", "xb")
     raise AssertionError
 
 
 class Recording:
     """A new MP4 file, named after the key and the time of its first frame. No file is ever replaced."""
 
-    def __init__(self, folder: Path, codec: str, first: Event[Image]) -> None:
+    def __init__(self, folder: Folder, codec: str, first: Event[Image]) -> None:
         self.start = self.end = time_of(first)
         self.taints: dict[str, None] = {}
         self.labels: dict[str, None] = {}

@@ -11,6 +11,7 @@ from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
 import av
+from meshfold.core.actors import Effects
 from meshfold.library.relay import Relay
 
 __all__ = ("open_device", "open_file", "open_stream", "server_of")
@@ -66,12 +67,10 @@ def _opened(source: Any, options: dict[str, str], **arguments: Any) -> Generator
 
 
 @contextlib.contextmanager
-def open_file(path: Path) -> Generator[Any]:
+def open_file(effects: Effects, path: str) -> Generator[Any]:
     """Open a regular file. Like the next two, it raises `OSError` or `av.FFmpegError`."""
-    if not path.is_file():
-        raise OSError(f"{path} is not a file")
     options = {"format_whitelist": _CONTAINERS, "protocol_whitelist": "none"}
-    with path.open("rb") as file, _opened(file, options) as container:
+    with effects.open_file(path) as file, _opened(file, options) as container:
         yield container
 
 

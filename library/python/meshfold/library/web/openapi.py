@@ -73,10 +73,11 @@ class OpenApi(Actor):
 
     @functools.cached_property
     def _operation(self) -> Operation:
-        path = effects_of(self).check_path(self.config.document)
+        path = self.config.document
         try:
-            decode = msgspec.json.decode if path.suffix == ".json" else msgspec.yaml.decode
-            return Operation(decode(path.read_bytes()), self.config.operation)
+            decode = msgspec.json.decode if path.endswith(".json") else msgspec.yaml.decode
+            with effects_of(self).open_file(path) as file:
+                return Operation(decode(file.read()), self.config.operation)
         except (OSError, LookupError, TypeError, ValueError, AttributeError, msgspec.MsgspecError) as error:
             raise WiringError(
                 f"{path} cannot be used: {error!s:.400}",

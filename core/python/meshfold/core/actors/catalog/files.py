@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from meshfold.core.actors.actor import Actor
 from meshfold.core.actors.catalog.bodies import JSON, body_of
-from meshfold.core.actors.catalog.disk import Draft, open_to_read, repair
+from meshfold.core.actors.catalog.draft import Draft, repair
 from meshfold.core.actors.catalog.entry import Entry, Size
 from meshfold.core.actors.catalog.port_types import port_type
 from meshfold.core.actors.effects import Effects
 from meshfold.core.actors.ports import In, Out
 from meshfold.core.actors.streams.frames import DATA, END, ERROR, FRAMES, STREAMS_MAX, Frame
 from meshfold.core.actors.streams.reader import ByteStream
+from meshfold.core.folder import open_to_read
 from meshfold.core.schema.codec import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:

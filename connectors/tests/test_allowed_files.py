@@ -1,0 +1,130 @@
+"""A gateway file reaches only the folders that the operator allows, whatever appears in them."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from certificates import Certificates
+from direct import events_of, opened
+from meshfold.connectors import Parquet
+from meshfold.connectors.conformance import ServerProcess
+from meshfold.connectors.conformance.bench import NUMBERS
+from meshfold.connectors.gateway.plan import Plan, Surroundings
+from meshfold.core.actors import Effects
+from meshfold.core.errors import EffectDenied, StoreDamaged
+
+ROOT = Path(__file__).parents[2]
+HIDDEN = f".tested-{NUMBERS.tag.hex()}"
+
+
+def sink_of(folder: Path, use: str, /, **config: object) -> Any:
+    """Return the sink of a file in `app`, which may use `data`."""
+    document = {
+        "format": "meshfold-network/1",
+        "name": "line",
+        "routes": {"numbers": {"address": "gateway/line/numbers", "schema": "float"}},
+        "sinks": {"tested": {"use": use, "of": "numbers", "config": config}},
+    }
+    (folder / "app").mkdir(exist_ok=True)
+    effects = Effects(files=[folder / "data"], listen=["127.0.0.1:*"])
+    plan = Plan(folder / "app/line.json", json.dumps(document).encode(), Surroundings(effects))
+    assert plan.errors == []
+    return plan.connectors["tested"].connector
+
+
+@pytest.mark.parametrize("name", ["{outside}", "../settings.toml", "gateway.toml", None])
+async def test_parquet_does_not_trust_the_name_in_its_position(tmp_path: Path, name: str | None) -> None:
+    outside = tmp_path / "settings.toml"
+    outside.write_text("the operator's")
+    name = name and name.format(outside=outside)
+    part = tmp_path / "data" / f"{HIDDEN}.{name}.part"
+    part.parent.mkdir(parents=True)
+    part.write_text("the author's")
+    (tmp_path / "data" / f"{HIDDEN}.position").write_text(json.dumps({"position": "", "file": name}))
+    with pytest.raises(StoreDamaged, match="not a position that this sink has written"):
+        async with opened(Parquet(tmp_path / "data")):
+            pass
+    assert outside.read_text() == "the operator's" and part.exists()
+
+
+async def test_parquet_opens_no_link_and_no_pipe_in_its_folder(tmp_path: Path) -> None:
+    (tmp_path / "outside").write_text("the operator's")
+    folder = tmp_path / "data"
+    async with opened(sink := Parquet(folder)):
+        os.link(tmp_path / "outside", folder / f"{HIDDEN}.position.part")
+        await sink.write(events_of(NUMBERS, 1.0), b"behind")
+    assert (tmp_path / "outside").read_text() == "the operator's"
+    (folder / f"{HIDDEN}.position").unlink()
+    os.mkfifo(folder / f"{HIDDEN}.position")
+    with pytest.raises(OSError, match="not a regular file"):
+        async with opened(sink):
+            pass
+
+
+@pytest.mark.parametrize("target", ["elsewhere", "app"])
+async def test_parquet_does_not_follow_a_later_link_out_of_its_folder(tmp_path: Path, target: str) -> None:
+    for name in ("data", target):
+        (tmp_path / name).mkdir()
+    async with opened(sink := sink_of(tmp_path, "parquet", folder="../data/out")):
+        (tmp_path / "data/out").rmdir()
+        (tmp_path / "data/out").symlink_to(tmp_path / target)
+        with pytest.raises(EffectDenied):
+            await sink.write(events_of(NUMBERS, 1.0), b"")
+    assert not os.listdir(tmp_path / target)
+
+
+async def test_pages_follow_links_only_within_their_folder(tmp_path: Path) -> None:
+    pages = tmp_path / "data/pages"
+    pages.mkdir(parents=True)
+    (tmp_path / "index.html").write_text("private")
+    (pages / "real.html").write_text("public")
+    (pages / "index.html").symlink_to("real.html")
+    (pages / "out.html").symlink_to(tmp_path / "index.html")
+    address = f"127.0.0.1:{ServerProcess(tmp_path).port}"
+    sink = sink_of(tmp_path, "web", listen=address, pages=str(pages))
+    async with opened(sink), httpx.AsyncClient(base_url=f"http://{address}", trust_env=False) as client:
+        answer = await client.get("/")
+        assert (answer.text, answer.headers["content-type"]) == ("public", "text/html; charset=utf-8")
+        for path in ("/out.html", "/%2e%2e/%2e%2e/index.html", "/%00"):
+            assert (await client.get(path)).status_code == 404
+        pages.rename(tmp_path / "data/before")
+        pages.symlink_to(tmp_path)
+        assert (await client.get("/index.html")).status_code == 404
+
+
+async def test_a_certificate_is_checked_at_each_use(tmp_path: Path, certificates: Certificates) -> None:
+    link = tmp_path / "data/cert.pem"
+    link.parent.mkdir()
+    sink = sink_of(tmp_path, "web", listen="127.0.0.1:0", tls={"cert": str(link)})
+    link.symlink_to(certificates.ca)
+    with pytest.raises(EffectDenied):
+        async with opened(sink):
+            pass
+
+
+def test_no_connector_and_no_template_opens_a_file_by_its_path() -> None:
+    """They use a `Folder`."""
+    by_path = {"read_bytes", "read_text", "write_bytes", "write_text", "mkdir", "makedirs", "touch", "unlink"}
+    by_path |= {"rename", "rmdir", "rmtree", "glob", "rglob", "iterdir", "listdir", "scandir", "symlink_to"}
+    #: what else has a method `open`: folders, FFmpeg on an open file or a device, a serial port, and byte streams
+    may_open = {"folder.open", "self._folder.open", "av.open", "self._port.open", "tick.open"}
+    files = [
+        *ROOT.glob("connectors/python/meshfold/connectors/*.py"),
+        *ROOT.glob("core/python/meshfold/core/actors/catalog/*.py"),
+        *ROOT.glob("library/python/**/*.py"),
+    ]
+    calls = {
+        (file.name, ast.unparse(node))
+        for file in files
+        for node in ast.walk(ast.parse(file.read_text()))
+        if (isinstance(node, ast.Attribute) and node.attr in (*by_path, "open"))
+        or (isinstance(node, ast.Name) and node.id == "open")
+    }
+    assert ("parquet.py", "folder.open") in calls
+    assert {call for call in calls if call[1] not in may_open} == set()
