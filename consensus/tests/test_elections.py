@@ -142,11 +142,12 @@ async def test_one_node_cannot_take_every_election(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr("meshfold.consensus.elections.ELECTIONS_EACH_MAX", 2)
     clock = Hands()
     log = RaftLog.alone(tmp_path)
-    elections = Elections(log, clock)
+    elections = Elections(log, clock, owner_of=lambda name: name.partition("~")[0])
     for name in ("x", "y"):
         assert isinstance(await elections.campaign(name, A), Token)
-    with pytest.raises(QueueFull, match="a leads 2"):
-        await elections.campaign("z", A)
+    for asker in (A, Holder("other id", "a~replica", "claim", A.lease_ms)):
+        with pytest.raises(QueueFull, match="a leads 2"):
+            await elections.campaign("z", asker)
     assert isinstance(await elections.campaign("z", B), Token)
     clock.forward(304)
     assert isinstance(await elections.campaign("w", A), Token)

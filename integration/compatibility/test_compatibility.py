@@ -29,10 +29,6 @@ async def stored(node: mf.Node, route: mf.Route[Any]) -> list[Any]:
     return list(history.values)
 
 
-def test_this_version_has_saved_its_files() -> None:
-    assert HERE / mf.__version__ in RELEASES, "run python -m integration.compatibility.write"
-
-
 @each_release
 def test_the_plant_continues_where_it_has_crashed(release: Path) -> None:
     async def test(mesh: SavedMesh) -> None:

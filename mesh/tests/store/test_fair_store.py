@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import pytest
 from meshfold.core import Route, Schema, route
-from meshfold.core.errors import GrantDenied, StoreUnavailable, TooLarge, WiringError, WouldBlock
+from meshfold.core.errors import GrantDenied, StoreUnavailable, WiringError, WouldBlock
 from meshfold.mesh import Bridge, Node
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.protocol.store import (
@@ -25,7 +25,7 @@ from meshfold.mesh.protocol.store import (
     WantedRetention,
 )
 from meshfold.mesh.store.entry import LABEL_HEADER, Label
-from meshfold.mesh.voter.store import consumer_quotas, handlers
+from meshfold.mesh.voter.store import consumer_quotas
 from meshfold.mesh.voter.store.usage import RouteUsage
 from meshfold.testing import SimulatedMesh
 from meshfold.testing.broker import BrokerStore
@@ -252,29 +252,20 @@ async def open_consumer(node: Node) -> Any:
     return subscription
 
 
-async def test_a_node_gets_half_of_the_consumers_that_others_leave(
+async def test_a_member_with_its_replicas_gets_half_of_the_consumers_that_others_leave(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consumer_quotas, "CONSUMERS_MAX", 21)
     mesh = simulated_mesh
-    edge, guest, office = await mesh.start("edge", "guest", "office")
+    edge, _, office = await mesh.start("edge", "guest", "office")
+    await mesh.stop("guest")
+    mesh.add_replicas("guest", "first", "second")
+    guest, replica = await mesh.start("first", "second")
     await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
-    held = [await open_consumer(guest) for _ in range(10)]
+    held = [await open_consumer(node) for node in (guest, replica) * 5]
     with pytest.raises(WouldBlock, match="quota"):
         await open_consumer(guest)
     assert await stored(mesh, office, COUNTS) == [1]
     await inside(guest, held[0].close())
     await mesh.advance(10)
     await open_consumer(guest)
-
-
-async def test_a_node_can_add_half_of_the_routes_that_others_leave(
-    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(handlers, "ROUTES_MAX", 4)
-    edge, office = await simulated_mesh.start("edge", "office")
-    for r in (COUNTS, BLOBS):
-        await edge.share(r, contract="at_least_once").ready()
-    with pytest.raises(TooLarge, match="half"):
-        await edge.share(route("edge", "line", "more", schema=Schema.int()), contract="at_least_once").ready()
-    await office.share(OFFICE, contract="at_least_once").ready()

@@ -19,10 +19,10 @@ from meshfold.core.ports import Clock, ControlLog
 __all__ = ("PREFIX", "Elections")
 
 PREFIX: Final = "election/"
-#: How many elections can have a leader at the same time, in the whole mesh and for one node. Further campaigns are refused
+#: How many elections can have a leader at the same time, in the whole mesh and for one owner. Further campaigns are refused
 #: until a lease expires.
 ELECTIONS_MAX: Final = 4096
-ELECTIONS_EACH_MAX: Final = 1024
+ELECTIONS_EACH_MAX: Final = 2048
 
 
 def _read(key: str, value: bytes) -> Holder:
@@ -37,6 +37,7 @@ class Elections:
 
     :param may_answer: returns whether a majority of the voters has answered so recently that no other voter can have become
         leader and granted a lease
+    :param owner_of: returns who is charged for the elections of the node with a name
     """
 
     def __init__(
@@ -46,12 +47,14 @@ class Elections:
         *,
         timing: LeaseTiming = LAN,
         may_answer: Callable[[], bool] = lambda: True,
+        owner_of: Callable[[str], str] = str,
     ) -> None:
         self._log = log
         self._clock = clock
         #: The lease times of this voter. `LeaseTiming.lasting` adapts them to the duration of a lease.
         self.timing = timing
         self._may_answer = may_answer
+        self._owner_of = owner_of
         self._term = log.status().term
         self._table = LeaseTable(timing, self._now_ns())
 
@@ -120,11 +123,14 @@ class Elections:
 
     async def _make_room(self, table: LeaseTable, asker: Holder) -> None:
         known = await self._log.snapshot(PREFIX)
+        owner = self._owner_of(asker.name)
         own: list[str] = []
         if len(known) >= ELECTIONS_EACH_MAX:
-            own = [key for key, saved in known.items() if _read(key, saved.value).id == asker.id]
+            own = [
+                key for key, saved in known.items() if self._owner_of(_read(key, saved.value).name) == owner
+            ]
         if len(own) >= ELECTIONS_EACH_MAX:
-            whose = f"{asker.name} leads"
+            whose = f"{owner} leads"
             crowd = own
         elif len(known) >= ELECTIONS_MAX:
             whose = "this mesh already has leaders for"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager
 from typing import Final
 
@@ -40,6 +40,7 @@ class KeyValues:
         self.values: dict[str, Versioned] = {}
         self.bytes = 0
         self.usage = Usage()
+        self._observers: list[tuple[str, Callable[[str, bytes, int], None]]] = []
         #: index of the last entry applied
         self.applied = 0
         self._commands = AppliedCommands()
@@ -113,6 +114,18 @@ class KeyValues:
         size = times * (len(key) + len(value))
         self.bytes += size
         self.usage.count(key, size, times)
+        for prefix, count in self._observers:
+            if key.startswith(prefix):
+                count(key, value, times)
+
+    def observe(self, prefix: str, count: Callable[[str, bytes, int], None]) -> None:
+        """Call `count(key, value, 1)` for each present and future value below a prefix, and with -1 when it is replaced or deleted.
+
+        It is called while a command is applied, so it must not raise.
+        """
+        self._observers.append((prefix, count))
+        for key, known in self.snapshot(prefix).items():
+            count(key, known.value, 1)
 
     def snapshot(self, prefix: str) -> dict[str, Versioned]:
         """Return all keys that begin with `prefix`, sorted by key."""

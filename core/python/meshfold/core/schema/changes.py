@@ -6,18 +6,20 @@ but not both, and numbers, enums, unions and limits only widen. Descriptors may 
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, Final
 
 from meshfold.core.schema.codec import SCALARS, UNFIT
 from meshfold.core.schema.json_shape import LOWER_LIMITS, UPPER_LIMITS, Shape, alternatives
 
-__all__ = ("Changes", "compare")
+__all__ = ("Changes", "StepBudget", "compare")
 
-#: Pairs of types that one comparison looks at.
-STEPS_MAX: Final = 20_000
+#: The work of one comparison. A step is a pair of types, a field or a value of an enum.
+STEPS_MAX: Final = 40_000
 #: Differences of one sort that are kept.
 LISTED_MAX: Final = 8
 #: The numbers of protobuf's types: written, and read with the same bytes. int32 and uint32 to 64 bits, and sint32 to sint64.
@@ -26,6 +28,22 @@ _PROTOBUF_WIDER: Final = ((5, 3), (13, 4), (13, 3), (17, 18))
 _FLOATS: Final = {"halffloat": "<f2", "float": "<f4", "double": "<f8"} | {
     f"float{size * 8}": f"<f{size}" for size in (2, 4, 8)
 }
+
+
+class StepBudget:
+    """Limits the work of one comparison, or of several together. Each loop over a part of a descriptor is charged before it runs."""
+
+    def __init__(self) -> None:
+        self._left = STEPS_MAX
+
+    def spend(self, steps: int) -> None:
+        """Charge for work.
+
+        :raises OverflowError: if the budget is used up
+        """
+        self._left -= steps
+        if self._left < 0:
+            raise OverflowError
 
 
 @dataclass(slots=True)
@@ -81,15 +99,19 @@ def _retyped() -> Changes:
     return Changes([" changes its type"])
 
 
-def compare(reader: dict[str, Any], writer: dict[str, Any]) -> Changes:
-    """Return the changes between two descriptors. A shape that is not valid is a breaking change."""
+def compare(reader: dict[str, Any], writer: dict[str, Any], budget: StepBudget | None = None) -> Changes:
+    """Return the changes between two descriptors. A shape that is not valid, or exceeds the budget, is a breaking change.
+
+    :param budget: None gives this comparison its own
+    """
     changes = Changes()
     kind = reader["kind"]
     if kind != writer["kind"] and (writer["kind"], kind) != ("int", "float"):
         changes.breaking.append(f"{writer['kind']} becomes {kind}")
     elif kind in _SHAPES:
         try:
-            changes.include(_SHAPES[kind](reader.get("shape", {}), writer.get("shape", {})))
+            shapes = reader.get("shape", {}), writer.get("shape", {})
+            changes.include(_SHAPES[kind](*shapes, budget or StepBudget()))
         except UNFIT:
             changes.breaking.append("its shape is not valid, or too complex to compare")
     changes.breaking = [f"the value{text}" if text[0] == " " else text for text in changes.breaking]
@@ -105,31 +127,53 @@ def compare(reader: dict[str, Any], writer: dict[str, Any]) -> Changes:
     return changes
 
 
+def _spend_on(budget: StepBudget, key: str, reader: Shape, writer: Shape) -> None:
+    """Charge for a pass over a list that both shapes may have."""
+    budget.spend(max(1, len(reader.get(key, ())), len(writer.get(key, ()))))
+
+
 class _JsonComparison:
-    def __init__(self, reader: Shape, writer: Shape) -> None:
+    def __init__(self, reader: Shape, writer: Shape, budget: StepBudget) -> None:
         self._reader = reader
         self._writer = writer
+        self._budget = budget
         #: by the identities of both parts. A pair that is being compared has no changes, which ends a recursion
         self._known: dict[tuple[int, int], Changes] = {}
-        self._steps = 0
+        #: by the identity of a part, because any number of references can lead to it
+        self._enums: dict[int, dict[str, Any]] = {}
 
     def of(self, reader: Shape, writer: Shape) -> Changes:
         """Each member of the writer's union is read by the member of the reader's that is most like it."""
         changes = Changes()
         offered = alternatives(reader, self._reader)
-        for written in alternatives(writer, self._writer):
-            for member in [{"enum": [value]} for value in written.get("enum", ())] or [written]:
-                changes.include(min((self._member(read, member) for read in offered), key=_distance))
+        members = alternatives(writer, self._writer)
+        if not offered or not members:
+            raise ValueError("an empty union")
+        for written in members:
+            values = self._enum(written) if "enum" in written else {}
+            self._budget.spend(len(offered) * max(1, len(values)))
+            for text, value in values.items():
+                if not any(self._allows(read, text, value) for read in offered):
+                    changes.include(Changes([f" cannot be {text:.80} any more"]))
+            if not values:
+                changes.include(min((self._member(read, written) for read in offered), key=_distance))
         return changes
 
+    def _enum(self, shape: Shape) -> dict[str, Any]:
+        """Return the values of an enum by their texts."""
+        if id(shape) not in self._enums:
+            self._budget.spend(len(shape["enum"]))
+            self._enums[id(shape)] = {_text_of(value): value for value in shape["enum"]}
+        return self._enums[id(shape)]
+
+    def _allows(self, reader: Shape, text: str, value: Any) -> bool:
+        if "enum" in reader:
+            return text in self._enum(reader)
+        return not reader or (len(reader) == 1 and reader.get("type") in _JSON_TYPES.get(type(value), ()))
+
     def _member(self, reader: Shape, writer: Shape) -> Changes:
-        self._steps += 1
-        if self._steps > STEPS_MAX:
-            raise RecursionError
         if not reader:
             return Changes()
-        if "enum" in writer:
-            return _value_changes(reader, writer["enum"][0])
         pair = id(reader), id(writer)
         if pair not in self._known:
             self._known[pair] = Changes()
@@ -156,6 +200,8 @@ class _JsonComparison:
         return changes
 
     def _record(self, reader: Shape, writer: Shape) -> Changes:
+        _spend_on(self._budget, "properties", reader, writer)
+        _spend_on(self._budget, "required", reader, writer)
         changes = Changes()
         needed = set(reader.get("required", ()))
         promised = set(writer.get("required", ()))
@@ -179,12 +225,9 @@ _JSON_TYPES: Final[dict[type, tuple[str, ...]]] = {
 }
 
 
-def _value_changes(reader: Shape, value: Any) -> Changes:
-    if "enum" in reader:
-        known = any(value == member and type(value) is type(member) for member in reader["enum"])
-    else:
-        known = reader.keys() == {"type"} and reader["type"] in _JSON_TYPES.get(type(value), ())
-    return Changes() if known else Changes([f" cannot be {value!r} any more"])
+def _text_of(value: Any) -> str:
+    """Return a text that differs for values of different types, such as 1, 1.0 and True."""
+    return repr(value) if type(value) in _JSON_TYPES else json.dumps(value, sort_keys=True)
 
 
 def _distance(changes: Changes) -> tuple[bool, bool, int]:
@@ -205,11 +248,11 @@ def _narrower(reader: Shape, writer: Shape) -> list[str]:
 _INF: Final = float("inf")
 
 
-def _json(reader: Shape, writer: Shape) -> Changes:
-    return _JsonComparison(reader, writer).of(reader, writer)
+def _json(reader: Shape, writer: Shape, budget: StepBudget) -> Changes:
+    return _JsonComparison(reader, writer, budget).of(reader, writer)
 
 
-def _protobuf(reader: Shape, writer: Shape) -> Changes:
+def _protobuf(reader: Shape, writer: Shape, budget: StepBudget) -> Changes:
     """Fields are matched by their numbers, and must keep their names."""
     compared: set[tuple[str, str]] = set()
 
@@ -218,13 +261,14 @@ def _protobuf(reader: Shape, writer: Shape) -> Changes:
         if (read, written) in compared:
             return changes
         compared.add((read, written))
-        if len(compared) > STEPS_MAX:
-            raise RecursionError
         ours = reader["types"][read]
         theirs = writer["types"][written]
         if "enum" in ours:
-            lost = [value for value in theirs["enum"] if value not in ours["enum"]]
-            return Changes([f" cannot be {label} any more" for label, _ in lost])
+            _spend_on(budget, "enum", ours, theirs)
+            known = set(map(tuple, ours["enum"]))
+            lost = (label for label, number in theirs["enum"] if (label, number) not in known)
+            return Changes([f" cannot be {label} any more" for label in islice(lost, LISTED_MAX)])
+        _spend_on(budget, "fields", ours, theirs)
         fields = {row["number"]: row for row in theirs["fields"]}
         for row in ours["fields"]:
             old = fields.pop(row["number"], None)
@@ -257,11 +301,12 @@ def _holds(reader: Any, writer: Any) -> bool:
     return int(ours[2]) > int(theirs[2]) and "uif".index(ours[1]) >= "uif".index(theirs[1])
 
 
-def _numpy(reader: Shape, writer: Shape) -> Changes:
+def _numpy(reader: Shape, writer: Shape, budget: StepBudget) -> Changes:
     ours, theirs = (
         [["", shape["dtype"]]] if isinstance(shape["dtype"], str) else shape["dtype"]
         for shape in (reader, writer)
     )
+    budget.spend(len(theirs))
     fits = len(ours) == len(theirs) and all(
         read[0] == written[0] and read[2:] == written[2:] and _holds(read[1], written[1])
         for read, written in zip(ours, theirs, strict=True)
@@ -269,9 +314,10 @@ def _numpy(reader: Shape, writer: Shape) -> Changes:
     return Changes() if fits and reader["shape"] == writer["shape"] else _retyped()
 
 
-def _tensor(reader: Shape, writer: Shape) -> Changes:
+def _tensor(reader: Shape, writer: Shape, budget: StepBudget) -> Changes:
     """The numbers of a tensor may widen, and an axis may lose its fixed length."""
-    changes = _json(reader["fields"], writer["fields"])
+    changes = _json(reader["fields"], writer["fields"], budget)
+    _spend_on(budget, "tensors", reader, writer)
     for name in sorted(reader["tensors"].keys() | writer["tensors"].keys()):
         if name not in writer["tensors"]:
             changes.only_in_reader(name or "the tensor", required=True)
@@ -289,8 +335,9 @@ def _holds_tensor(reader: Shape, writer: Shape) -> bool:
     return axes and _holds(_spelled(reader["dtype"]), _spelled(writer["dtype"]))
 
 
-def _arrow(reader: Shape, writer: Shape) -> Changes:
+def _arrow(reader: Shape, writer: Shape, budget: StepBudget) -> Changes:
     """The default of a column that may be null is null."""
+    _spend_on(budget, "fields", reader, writer)
     changes = Changes()
     columns = {row["name"]: row for row in writer["fields"]}
     for row in reader["fields"]:
@@ -312,7 +359,7 @@ def _spelled(name: Any) -> Any:
     return _FLOATS.get(name, name)
 
 
-_SHAPES: Final[dict[str, Callable[[Shape, Shape], Changes]]] = {
+_SHAPES: Final[dict[str, Callable[[Shape, Shape, StepBudget], Changes]]] = {
     "json": _json,
     "protobuf": _protobuf,
     "numpy": _numpy,

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch
-from meshfold.core.schema.changes import compare
+from meshfold.core.schema.changes import StepBudget, compare
 from meshfold.core.schema.codec import Codec, identity_of, said
 
 __all__ = (
@@ -178,18 +178,21 @@ def keeps_state_of(to: Version, written: dict[str, Any]) -> bool:
     return next((way.keeps_state for way in ways), False)
 
 
-def check_successor(route: str, new: dict[str, Any], earlier: Iterable[dict[str, Any]]) -> None:
+def check_successor(
+    route: str, new: dict[str, Any], earlier: Iterable[dict[str, Any]], budget: StepBudget | None = None
+) -> None:
     """Check the descriptor of a producer against those that its route has had.
 
     It may be one of them, as after a rollback. Otherwise it must read all of them that have its version.
 
+    :param budget: for all comparisons together. None gives each its own
     :raises SchemaMismatch: with reason `compat` if it does not
     """
     known = {identity_of(descriptor): descriptor for descriptor in earlier}
     if identity_of(new) in known:
         return
     for old in known.values():
-        if old["version"] == new["version"] and (obstacles := compare(new, old).obstacles):
+        if old["version"] == new["version"] and (obstacles := compare(new, old, budget).obstacles):
             version = max(descriptor["version"] for descriptor in known.values()) + 1
             raise SchemaMismatch(
                 f"{route} was shared with a schema that {said(new['name'])} v{new['version']} is not compatible with:"

@@ -11,7 +11,7 @@ from meshfold._native import check_json
 from meshfold.core.errors import EncodeError, SchemaMismatch
 from meshfold.core.schema.codec import SCALARS, UNFIT, Codec, Rows, finite, said
 
-__all__ = ("parse_description", "read_descriptor")
+__all__ = ("NAME_CHARACTERS_MAX", "parse_description", "read_descriptor")
 
 _FAMILIES: Final = ("json", "protobuf", "numpy", "tensor", "arrow")
 NAME_CHARACTERS_MAX: Final = 256

@@ -7,11 +7,11 @@ from typing import Any, Final
 
 from meshfold.core import Route, Schema
 from meshfold.core.errors import SchemaMismatch
-from meshfold.core.schema.codec import identity_of
+from meshfold.core.schema.codec import canonical, identity_of
 from meshfold.core.schema.contract import Convert
-from meshfold.core.schema.descriptor import parse_description
+from meshfold.core.schema.descriptor import NAME_CHARACTERS_MAX, parse_description
 
-__all__ = ("DESCRIPTION_BYTES_MAX", "Converters", "sent_description")
+__all__ = ("DESCRIPTION_BYTES_MAX", "Converters", "outline_of", "sent_description")
 
 #: A larger description is not sent to other nodes. They read such a schema only if they have it, or accept it.
 DESCRIPTION_BYTES_MAX: Final = 16 * 1024
@@ -22,6 +22,12 @@ SCHEMAS_MAX: Final = 64
 def sent_description(schema: Schema[Any]) -> bytes:
     """Return the description of a schema for other nodes. It is empty if it is too large."""
     return schema.description if len(schema.description) <= DESCRIPTION_BYTES_MAX else b""
+
+
+def outline_of(descriptor: dict[str, Any]) -> bytes:
+    """Return a description that has only the kind, the name and the version of a schema."""
+    name = descriptor["name"][:NAME_CHARACTERS_MAX]
+    return canonical({"kind": descriptor["kind"], "name": name, "version": descriptor["version"]})
 
 
 class Converters:

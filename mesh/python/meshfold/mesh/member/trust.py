@@ -26,7 +26,7 @@ from meshfold.security import (
 from meshfold.security.capability import matches
 from meshfold.security.starts import StartBook
 
-__all__ = ("MeshTrust",)
+__all__ = ("GRANTS_SHOWN_MAX", "MeshTrust")
 
 #: Grants of another node that one heartbeat or query may show. The rest is ignored.
 GRANTS_SHOWN_MAX: Final = 64

@@ -8,6 +8,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold.mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold.mesh.base.durations import duration_text
 from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
 from meshfold.mesh.protocol.live import ChunkQuery
@@ -137,17 +138,19 @@ class Writer(Record, frozen=True):
 class Declare(ChangeRequest, frozen=True):
     """The query `durable_declare`: the sender is going to store a route."""
 
-    route: str
+    route: RouteName
     contract: Annotated[str, msgspec.Meta(pattern=r"\A(at_least_once|effectively_once|latest)\Z")]
     retention: WantedRetention
-    #: its descriptor
-    schema: dict[str, object]
+    #: of its schema; with `large_schema_id`, only of its kind, name and version
+    description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)]
     secrecy: Literal["sealed", "group", "none"]
     #: `election:number` of the sender's leadership, and a voter's signature of it
     token: str = ""
     proof: bytes = b""
     #: whether it is the output of a work, which is not also sent live
     by_work: bool = False
+    #: the id of a schema whose description is too large to be sent
+    large_schema_id: _Tag | None = None
 
 
 class Quota(Record, frozen=True):
@@ -361,7 +364,7 @@ class Trim(ChangeRequest, frozen=True):
 class InputProgress(Record, frozen=True, forbid_unknown_fields=True):
     """The events of a route that a task has passed, as the voters count in a generation of the stream."""
 
-    route: str
+    route: RouteName
     generation: Annotated[str, msgspec.Meta(max_length=64)]
     passed: Count
 

@@ -20,7 +20,7 @@ from meshfold.core.errors import (
 )
 from meshfold.core.logs import get_logger
 from meshfold.core.model.registry import Action
-from meshfold.mesh.base.converters import sent_description
+from meshfold.mesh.base.converters import outline_of, sent_description
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.live.sealing_rule import SealingRule
 from meshfold.mesh.member.connection import BrokerConnection
@@ -175,19 +175,22 @@ class DurableLog:
         :raises WiringError: if the route is stored with a contract or election that does not fit
         :raises SchemaMismatch: if its schema is not compatible with an earlier one of the same version
         :raises Fenced: if a writer has shown a newer token
+        :raises TooLarge: if the records of this member would exceed its quota at the voters
         :raises TransportTimeout, NoQuorum: if the voters or the broker do not answer
         """
         await self._connection.wait_for_login()
         await self._rule.declare_keys(route)
+        description = sent_description(route.schema)
         query = Declare(
             route.address,
             contract,
             WantedRetention(*structs.astuple(retention)),
-            route.schema.descriptor(),
+            description or outline_of(route.schema.descriptor()),
             route.secrecy,
             token="" if token is None else str(token),
             proof=b"" if token is None else token.proof,
             by_work=by_work,
+            large_schema_id=None if description else route.schema.id,
         )
         return await self._declare(query)
 

@@ -23,6 +23,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, Nothing, RequestT
 from meshfold.mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
+from meshfold.mesh.protocol.replicas import member_of
 from meshfold.mesh.protocol.subjects import GROUP, Subjects
 from meshfold.mesh.protocol.voters import RAFT_CHANNEL
 from meshfold.mesh.rpc.requester import Requester
@@ -68,7 +69,7 @@ class Control:
         self.policy_store = policy_store
         self.members = MemberRegistry(trust.known_voters, log, lambda: policy_store.record.revoked)
         self.log_handlers = LogHandlers(trust, responder, log)
-        elections = Elections(log, me.clock.physical, may_answer=log.may_answer)
+        elections = Elections(log, me.clock.physical, may_answer=log.may_answer, owner_of=member_of)
         self._elections = ElectionHandlers(me.context, me.keys, trust, responder, elections)
         RosterHandlers(me.clock, trust.book, responder, elections)
         self.authority = authority

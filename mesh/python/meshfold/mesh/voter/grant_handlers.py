@@ -31,7 +31,7 @@ from meshfold.mesh.member.authorization import (
 )
 from meshfold.mesh.member.route_claims import parse_address
 from meshfold.mesh.member.this_node import ThisNode
-from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.member.trust import GRANTS_SHOWN_MAX, MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.credentials import (
     CHALLENGE,
@@ -158,7 +158,7 @@ class GrantHandlers:
         me = self._me
         trust = self._trust
         known = {grant.raw: grant for grant in self._book.grants_of(sender.tag)}
-        grants = [known.get(raw) or Grant.parse(raw) for raw in request.grants]
+        grants = [known.get(raw) or Grant.parse(raw) for raw in request.grants[:GRANTS_SHOWN_MAX]]
         refused = ""
         for grant in grants:
             try:

@@ -116,10 +116,20 @@ class RulesLog:
 
     def store_limit_bytes(self, node: str, pool_bytes: int) -> tuple[int, bool]:
         """Return how much of the store the rules let a node or `@SITE` use, and whether a role says so. Called for each stored message."""
-        rules = self.current
         if node.startswith("@"):
             size_bytes = self._site_bytes(node.removeprefix("@"))
             return (pool_bytes, False) if size_bytes is None else (size_bytes, True)
+        share = self._share(node)
+        if share.size_bytes is not None:
+            return share.size_bytes, True
+        return (pool_bytes if share.is_trusted else pool_bytes // SMALL_SHARE_PARTS), False
+
+    def is_trusted(self, node: str) -> bool:
+        """Return whether a node or `@SITE` gets more than the small quotas of a member without a role."""
+        return node.startswith("@") or self._share(node).is_trusted
+
+    def _share(self, node: str) -> _Share:
+        rules = self.current
         now_ms = self._clock.now_ms()
         share = self._shares.get(node)
         if share is None or now_ms >= share.until_ms:
@@ -131,6 +141,4 @@ class RulesLog:
                 size_bytes=rules.store_bytes(node, now_ms),
                 until_ms=min((role.until_ms or math.inf for role in roles), default=math.inf),
             )
-        if share.size_bytes is not None:
-            return share.size_bytes, True
-        return (pool_bytes if share.is_trusted else pool_bytes // SMALL_SHARE_PARTS), False
+        return share

@@ -19,7 +19,7 @@ import msgspec
 
 from meshfold.consensus import RaftLog
 from meshfold.mesh.member.work_names import JOURNALS
-from meshfold.mesh.protocol.store import Anchor, Retention, TaskProgress, Writer
+from meshfold.mesh.protocol.store import Anchor, InputProgress, Retention, Writer
 from meshfold.mesh.voter.credential_renewal import GRANTS, logged_grant
 from meshfold.mesh.voter.policy_store import POLICY_KEY
 from meshfold.mesh.voter.rules_log import RulesLog
@@ -27,7 +27,7 @@ from meshfold.mesh.voter.store.usage import RouteUsage
 from meshfold.security import Grant, Identity, PolicyRecord
 from meshfold.security.grant_book import Policy
 
-__all__ = ("RouteRecord", "StoreCatalog", "StreamHead", "is_compacted")
+__all__ = ("PREFIX", "ProgressRecord", "RouteRecord", "StoreCatalog", "StreamHead", "is_compacted")
 
 T = TypeVar("T")
 
@@ -53,20 +53,35 @@ class RouteRecord(msgspec.Struct, frozen=True):
 
     contract: str
     retention: Retention
-    schema: dict[str, object]
     secrecy: Literal["sealed", "group", "none"]
     #: the writers' tickets are derived from it; it decrypts nothing
     secret: bytes
-    #: the node that declared it first
-    founder: bytes
+    #: the account that declared it first, and the one that has last added a schema. See `RecordQuotas`
+    founder: str
+    payer: str
     election: str = ""
     token: int = 0
-    #: the descriptions of the schemas that it was declared with, the oldest first
+    #: the descriptions of the schemas that it was declared with, the latest last. They are not kept decoded, which takes 50 times the memory
     schemas: tuple[bytes, ...] = ()
+    #: the outline of the latest schema, if that is too large to be listed
+    outline: bytes = b""
     #: whether an operator has set the retention, so that writers do not change it
     pinned: bool = False
     #: whether it was last declared as the output of a work
     by_work: bool = False
+
+    def listed_schema(self) -> dict[str, object]:
+        """Return the descriptor of the latest schema, or its outline."""
+        return msgspec.json.decode(self.outline or self.schemas[-1], type=dict[str, object])
+
+
+class ProgressRecord(msgspec.Struct, frozen=True):
+    """How far a task had read at a commit."""
+
+    commit: int
+    inputs: list[InputProgress]
+    #: the account that has reported it
+    payer: str
 
 
 def is_compacted(address: str, record: RouteRecord) -> bool:
@@ -137,9 +152,9 @@ class StoreCatalog:
         """The writers of a route, by hex tag."""
         return self._all(f"writer/{address}/", Writer)
 
-    def progress(self, journal: str) -> TaskProgress | None:
+    def progress(self, journal: str) -> ProgressRecord | None:
         """How far the task with a journal has read, as it has last told."""
-        return self._get(f"progress/{journal}", TaskProgress)
+        return self._get(f"progress/{journal}", ProgressRecord)
 
     def capacity_bytes(self) -> int:
         """What the broker could hold when that was measured last; 0 if it never was."""
@@ -196,9 +211,9 @@ class StoreCatalog:
         """Save a writer of a route."""
         await self._put(f"writer/{address}/{tag.hex()}", writer)
 
-    async def put_progress(self, progress: TaskProgress) -> None:
+    async def put_progress(self, journal: str, progress: ProgressRecord) -> None:
         """Save how far a task has read."""
-        await self._put(f"progress/{progress.journal}", progress)
+        await self._put(f"progress/{journal}", progress)
 
     async def put_capacity(self, size_bytes: int) -> None:
         """Save what the broker can hold."""

@@ -1,4 +1,4 @@
-"""`ConsumerQuotas`: lets a node have half of the consumers that the others leave.
+"""`ConsumerQuotas`: lets a member, together with its replicas, have half of the consumers that the others leave.
 
 Each voter creates consumers, and the server removes unused ones without telling anybody. So a voter counts those that it creates, and
 reads the server's list from time to time, and before it refuses a node.
@@ -12,6 +12,8 @@ from collections import Counter
 from typing import Final
 
 from meshfold.core.errors import MeshfoldError, WouldBlock
+from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.protocol.replicas import member_of
 from meshfold.mesh.voter.store.quotas import fair_share
 from meshfold.mesh.voter.store.stream import StoreStream
 from meshfold.security import Identity
@@ -28,11 +30,12 @@ LIST_S: Final = 1.0
 class ConsumerQuotas:
     """The consumers of each node, as far as this voter knows them."""
 
-    def __init__(self, stream: StoreStream) -> None:
+    def __init__(self, stream: StoreStream, directory: Directory) -> None:
+        self._directory = directory
         self._stream = stream
         self._names: set[str] = set()
-        #: by the tag of the reader
-        self._counts: Counter[bytes | None] = Counter()
+        #: by the name of the member
+        self._counts: Counter[str] = Counter()
         self._admitted = 0
         self._listed_at = -LIST_S
         self._lock = asyncio.Lock()
@@ -51,15 +54,15 @@ class ConsumerQuotas:
             return
         if self._is_at_quota(reader):
             raise WouldBlock(
-                f"{reader.name} has {self._counts[reader.tag]} readers of durable routes, which is its quota",
+                f"{member_of(reader.name)} has {self._counts[member_of(reader.name)]} readers of durable routes, which is its quota",
                 fix="close some of its readers",
             )
         self._names.add(name)
-        self._counts[reader.tag] += 1
+        self._counts[member_of(reader.name)] += 1
         self._admitted += 1
 
     def _is_at_quota(self, reader: Identity) -> bool:
-        own = self._counts[reader.tag]
+        own = self._counts[member_of(reader.name)]
         return own >= fair_share(CONSUMERS_MAX, len(self._names) - own)
 
     def _is_list_due(self, reader: Identity) -> bool:
@@ -70,6 +73,8 @@ class ConsumerQuotas:
         # A cluster that misses a server may have no list. The count so far then holds.
         with contextlib.suppress(MeshfoldError):
             self._names = await self._stream.consumers(stream)
-            self._counts = Counter(map(self._stream.reader_of, self._names))
+            tags = filter(None, map(self._stream.reader_of, self._names))
+            readers = filter(None, map(self._directory.lookup, tags))
+            self._counts = Counter(member_of(reader.name) for reader in readers)
         self._admitted = 0
         self._listed_at = asyncio.get_running_loop().time()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 from typing import Final
@@ -16,6 +17,7 @@ from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import INDEX
 from meshfold.core.payloads.reference import Reference
 from meshfold.core.schema.codec import identity_of
+from meshfold.core.schema.descriptor import parse_description
 from meshfold.mesh.live.payloads.server import authorize
 from meshfold.mesh.member.authorization import grants_about, require_action, require_admin
 from meshfold.mesh.member.connection import BrokerConnection
@@ -24,7 +26,6 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import Nothing
-from meshfold.mesh.protocol.paging import ROUTES_MAX
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, account_of, is_mirror
 from meshfold.mesh.protocol.store import (
     DURABLE_CHECK,
@@ -59,6 +60,7 @@ from meshfold.mesh.protocol.store import (
     Purged,
     Retention,
     RoutePage,
+    RouteState,
     StateAnswer,
     StoreSummary,
     Trim,
@@ -76,8 +78,8 @@ from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.limit_handlers import LimitHandlers
 from meshfold.mesh.voter.store.listing import StoredRoutes
-from meshfold.mesh.voter.store.quotas import fair_share
 from meshfold.mesh.voter.store.readers import ReaderRecords
+from meshfold.mesh.voter.store.record_quotas import RecordQuotas, account_for
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.schemas import admit_schema, description_of
 from meshfold.mesh.voter.store.scrubber import Scrubber
@@ -93,8 +95,6 @@ __all__ = ("StoreHandlers",)
 
 #: The writers of one route.
 WRITERS_MAX: Final = 4096
-#: A larger description of a schema is recorded by its name only.
-SCHEMA_BYTES_MAX: Final = 4096
 #: Grants that are recorded of a writer, and writers that a new reader is told at once.
 GRANTS_MAX: Final = 4
 WRITERS_TOLD_MAX: Final = 16
@@ -120,6 +120,7 @@ class StoreHandlers:
         self._connection = connection
         self._records = records
         self._catalog = StoreCatalog(log, rules)
+        self._quotas = RecordQuotas(log, rules)
         self._stored = StoredRoutes(self._catalog, self._usage)
         self._stream = StoreStream(me, connection)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
@@ -128,7 +129,7 @@ class StoreHandlers:
         )
         self._scrubber = Scrubber(me, connection, records.problems, self._keeper, self._stream)
         self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._stream)
-        self._consumers = ConsumerQuotas(self._stream)
+        self._consumers = ConsumerQuotas(self._stream, trust.directory)
         self._gauge = Gauge(records.problems, self._catalog, self._keeper, self._stream)
         LimitHandlers(trust.book, handlers, self._catalog, self._keeper, self._gauge, self._require)
         handlers.serve(DURABLE_DECLARE, self.declare)
@@ -143,8 +144,10 @@ class StoreHandlers:
         handlers.serve(DURABLE_TRIM, self.trim)
         handlers.serve(DURABLE_PURGE, self.purge)
         handlers.serve(DURABLE_STORE, self.store)
-        ReaderRecords(trust.book, records.audit, handlers, log, self._require, self._stored.state)
-        self.task_lags = TaskLags(handlers, self._catalog, self._require, self._stored.state)
+        ReaderRecords(
+            trust.book, records.audit, handlers, log, self._quotas, self._require, self._stored.state
+        )
+        self.task_lags = TaskLags(handlers, self._catalog, self._quotas, self._require, self._stored.state)
 
     def start(self, scope: Scope) -> None:
         """Keep the stream from now on, whenever this voter leads."""
@@ -185,14 +188,19 @@ class StoreHandlers:
             raise WiringError(f"{address.short} has placeholders, so nobody can store it", item=address.short)
         async with self._keeper.checked(text) as ledger:
             known = ledger.routes.get(text)
-            self._check_limits(sender, ledger, text)
+            if known is not None:
+                self._check_writers(sender, text)
             record = self._record(sender, query, known)
-            await self._catalog.put_route(text, record)
-            ledger.routes[text] = record
-            await self._catalog.put_writer(text, sender.tag, self._writer(sender, address))
+            writer = self._writer(sender, address)
+            with self._quotas.reserved(
+                (f"route/{text}", record), (f"writer/{text}/{sender.tag.hex()}", writer)
+            ):
+                await self._catalog.put_route(text, record)
+                ledger.routes[text] = record
+                await self._catalog.put_writer(text, sender.tag, writer)
             return msgspec.structs.replace(
                 ledger.declared(text, sender.tag),
-                schema_id=identity_of(query.schema),
+                schema_id=query.large_schema_id or identity_of(parse_description(query.description)),
                 retention=record.retention,
                 quota=ledger.quota(account_of(text, sender.name)),
                 last_run=ledger.last_run(text, sender.tag),
@@ -208,18 +216,12 @@ class StoreHandlers:
         ]
         return Writer(identity.raw, grants_about(owning, (address,))[:GRANTS_MAX])
 
-    def _check_limits(self, sender: Identity, ledger: Ledger, address: str) -> None:
-        if address in ledger.routes:
-            is_new = self._catalog.writer(address, sender.tag) is None
-            full = is_new and len(self._catalog.writers(address)) >= WRITERS_MAX
-        else:
-            founded = sum(stored.founder == sender.tag for stored in ledger.routes.values())
-            full = founded >= fair_share(ROUTES_MAX, len(ledger.routes) - founded)
-        if full:
+    def _check_writers(self, sender: Identity, address: str) -> None:
+        is_new = self._catalog.writer(address, sender.tag) is None
+        if is_new and len(self._catalog.writers(address)) >= WRITERS_MAX:
             raise TooLarge(
-                f"a mesh has at most {ROUTES_MAX} durable routes, with {WRITERS_MAX} writers each,"
-                " and a node can add half of those that the others leave",
-                fix="use keys instead of routes, or remove unused ones with `meshfold route purge`",
+                f"a durable route can have at most {WRITERS_MAX} writers, including former ones",
+                fix="use another route, or remove this one with `meshfold route purge`",
                 item=address,
             )
 
@@ -231,24 +233,26 @@ class StoreHandlers:
             check_leadership(query.proof, self._trust.voters, sender.tag, token.election, token.number)
         # The voters of its own site have judged the schemas of a mirror, and its vouchers describe them.
         earlier = () if known is None or is_mirror(query.route) else known.schemas
-        schemas = admit_schema(query.route, query.schema, earlier)
-        schema: dict[str, object] = query.schema
-        if len(msgspec.json.encode(schema)) > SCHEMA_BYTES_MAX:
-            schema = {"name": str(schema["name"])[:200], "version": schema["version"]}
-        secret, founder = (os.urandom(32), sender.tag) if known is None else (known.secret, known.founder)
+        schemas, outline = admit_schema(query, earlier)
+        account = account_for(Address.parse(query.route).text, sender.name)
+        secret, founder = (os.urandom(32), account) if known is None else (known.secret, known.founder)
+        # One writer must not fill the quota of another.
+        is_unchanged = known is not None and (set(schemas), outline) == (set(known.schemas), known.outline)
+        payer = known.payer if known is not None and is_unchanged else account
         retention = Retention(*msgspec.structs.astuple(query.retention))
         if known is not None:
             retention = known.retention if known.pinned else known.retention.longest(retention)
         return RouteRecord(
             query.contract,
             retention,
-            schema,
             query.secrecy,
             secret,
             founder,
+            payer,
             token.election,
             token.number,
             schemas=schemas,
+            outline=outline,
             pinned=known is not None and known.pinned,
             by_work=query.by_work,
         )
@@ -262,11 +266,13 @@ class StoreHandlers:
             async with self._keeper.checked(None) as ledger:
                 name = ledger.head.stream
         await self._consumers.admit(name, sender, query.inbox)
-        states = {
-            address.text: state
-            for address in sorted(addresses, key=str)
-            if (state := self._stored.state(address.text)) is not None
-        }
+        states: dict[str, RouteState] = {}
+        for address in sorted(addresses, key=str):
+            if (state := self._stored.state(address.text)) is not None:
+                states[address.text] = state
+            if address.placeholders:
+                # It can match thousands of routes.
+                await asyncio.sleep(0)
         since_ns = query.since_ns
         if since_ns is None:
             # The newest entry that was counted. The subject's last message could be a foreign one.

@@ -10,7 +10,7 @@ from msgspec import structs
 from meshfold.core import Address
 from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold.mesh.protocol.store import ListedRoute, ListRoutes, RoutePage, RouteState
-from meshfold.mesh.voter.store.catalog import StoreCatalog
+from meshfold.mesh.voter.store.catalog import RouteRecord, StoreCatalog
 from meshfold.mesh.voter.store.usage import RouteUsage
 from meshfold.security.capability import pattern_covers
 
@@ -18,6 +18,21 @@ __all__ = ("StoredRoutes",)
 
 #: The routes of a page with their states. Each has a schema of up to 4 KiB.
 STATES_MAX: Final = 64
+
+
+def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
+    declared = record.contract, record.retention, record.listed_schema(), record.secrecy, record.token
+    return RouteState(
+        *declared,
+        usage.events,
+        usage.size_bytes,
+        usage.expired_seq,
+        usage.mark,
+        expired_events=usage.expired_events,
+        newest=usage.newest,
+        generation=usage.generation,
+        by_work=record.by_work,
+    )
 
 
 class StoredRoutes:
@@ -36,15 +51,16 @@ class StoredRoutes:
         if not parsed.placeholders:
             return self._state_of_single(address)
         matches = (text for text in self._addresses(parsed.pattern) if pattern_covers(parsed.pattern, text))
-        states = [state for text in matches if (state := self._state_of_single(text)) is not None]
-        if not states:
+        found = [(record, self._usage(text)) for text in matches if (record := self._catalog.route(text))]
+        if not found:
             return None
+        usages = [usage for _, usage in found]
         return structs.replace(
-            max(states, key=lambda state: (state.contract != "latest", state.newest.seq)),
-            events=sum(state.events for state in states),
-            size_bytes=sum(state.size_bytes for state in states),
-            expired_seq=max(state.expired_seq for state in states),
-            expired_events=sum(state.expired_events for state in states),
+            _state(*max(found, key=lambda match: (match[0].contract != "latest", match[1].newest.seq))),
+            events=sum(usage.events for usage in usages),
+            size_bytes=sum(usage.size_bytes for usage in usages),
+            expired_seq=max(usage.expired_seq for usage in usages),
+            expired_events=sum(usage.expired_events for usage in usages),
         )
 
     def _addresses(self, pattern: str) -> list[str]:
@@ -53,21 +69,7 @@ class StoredRoutes:
 
     def _state_of_single(self, address: str) -> RouteState | None:
         record = self._catalog.route(address)
-        if record is None:
-            return None
-        usage = self._usage(address)
-        declared = record.contract, record.retention, record.schema, record.secrecy, record.token
-        return RouteState(
-            *declared,
-            usage.events,
-            usage.size_bytes,
-            usage.expired_seq,
-            usage.mark,
-            expired_events=usage.expired_events,
-            newest=usage.newest,
-            generation=usage.generation,
-            by_work=record.by_work,
-        )
+        return None if record is None else _state(record, self._usage(address))
 
     def page(self, query: ListRoutes, readable: Collection[str]) -> RoutePage:
         """Return the next routes that a query asks for.

@@ -17,7 +17,7 @@ import msgspec
 
 from meshfold.consensus import RaftLog
 from meshfold.core import Address
-from meshfold.core.errors import TooLarge, WiringError
+from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.audit_log import AuditLog
 from meshfold.mesh.member.authorization import require_admin
@@ -39,6 +39,7 @@ from meshfold.mesh.protocol.readers import (
 )
 from meshfold.mesh.protocol.store import RouteState
 from meshfold.mesh.rpc.responder import Handlers
+from meshfold.mesh.voter.store.record_quotas import RecordQuotas
 from meshfold.security import GrantBook, Identity
 from meshfold.security.capability import pattern_covers
 
@@ -46,9 +47,6 @@ __all__ = ("ReaderRecords",)
 
 READERS: Final = "durable/reader/"
 ORDERS: Final = "durable/order/"
-#: Readers that are recorded of a mesh, and of one node. Further ones work, but commands do not know them.
-READERS_MAX: Final = 32_768
-READERS_EACH_MAX: Final = 2048
 
 
 def _key(node: str, address: Address, name: str) -> str:
@@ -68,12 +66,14 @@ class ReaderRecords:
         audit: AuditLog,
         handlers: Handlers,
         log: RaftLog,
+        quotas: RecordQuotas,
         require: Callable[[Identity, Action, str], Address],
         state: Callable[[str], RouteState | None],
     ) -> None:
         self._book = book
         self._audit = audit
         self._log = log
+        self._quotas = quotas
         self._require = require
         self._state = state
         self._ordering = asyncio.Lock()
@@ -90,27 +90,17 @@ class ReaderRecords:
         address = self._require(sender, Action.META_READ, query.route)
         key = _key(sender.name, address, query.name)
         known = await self._log.get(READERS + key)
-        if known is None:
-            self._check_room(sender)
-        record = msgspec.msgpack.encode(NoteReader(address.text, query.name, query.progress))
+        note = NoteReader(address.text, query.name, query.progress)
+        record = msgspec.msgpack.encode(note)
         if known is None or known.value != record:
-            await self._log.put(READERS + key, record)
+            with self._quotas.reserved((f"reader/{key}", note)):
+                await self._log.put(READERS + key, record)
         async with self._ordering:
             order = self._order(key)
             if order is not None and order.id == query.progress.obeyed:
                 await self._log.delete(ORDERS + key)
                 return PendingOrder(None)
         return PendingOrder(order)
-
-    def _check_room(self, sender: Identity) -> None:
-        keys = self._log.state.snapshot(READERS)
-        own = sum(key.startswith(f"{READERS}{sender.name}/") for key in keys)
-        if len(keys) >= READERS_MAX or own >= READERS_EACH_MAX:
-            raise TooLarge(
-                f"the voters know {READERS_MAX} readers at most, and {READERS_EACH_MAX} of one node",
-                fix="remove those that are gone with `meshfold reader forget`",
-                item=sender.name,
-            )
 
     async def _list(self, sender: Identity, query: ListReaders) -> ReaderPage:
         # Proves that this voter leads, and has every record.

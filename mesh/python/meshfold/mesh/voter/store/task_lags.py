@@ -11,7 +11,8 @@ from meshfold.mesh.member.work_names import JOURNALS, TaskName
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.store import DURABLE_PROGRESS, RouteState, TaskProgress
 from meshfold.mesh.rpc.responder import Handlers
-from meshfold.mesh.voter.store.catalog import StoreCatalog
+from meshfold.mesh.voter.store.catalog import ProgressRecord, StoreCatalog
+from meshfold.mesh.voter.store.record_quotas import RecordQuotas, account_for
 from meshfold.security import Identity
 
 __all__ = ("TaskLags",)
@@ -28,10 +29,12 @@ class TaskLags:
         self,
         handlers: Handlers,
         catalog: StoreCatalog,
+        quotas: RecordQuotas,
         require: Callable[[Identity, Action, str], Address],
         state: Callable[[str], RouteState | None],
     ) -> None:
         self._catalog = catalog
+        self._quotas = quotas
         self._require = require
         self._state = state
         handlers.serve(DURABLE_PROGRESS, self._note)
@@ -46,7 +49,9 @@ class TaskLags:
             raise WiringError(f"{journal} is not the journal of a task", item=journal)
         known = self._catalog.progress(journal)
         if known is None or known.commit < progress.commit:
-            await self._catalog.put_progress(progress)
+            record = ProgressRecord(progress.commit, progress.inputs, account_for(journal, sender.name))
+            with self._quotas.reserved((f"progress/{journal}", record)):
+                await self._catalog.put_progress(journal, record)
         return NOTHING
 
     def by_journal(self) -> dict[str, int | None]:
