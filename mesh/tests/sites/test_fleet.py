@@ -15,9 +15,10 @@ from meshfold.mesh.rules import parse_rules
 from meshfold.mesh.sites.folder import LinkFolder
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.telemetry.metrics import render
-from meshfold.mesh.voter.link_handlers import LinkHandlers
+from meshfold.mesh.voter import link_handlers
 from meshfold.mesh.voter.link_token import SiteToken
 from meshfold.mesh.voter.rule_grants import RuleGrants
+from meshfold.security import Issuer
 from meshfold.security.tunnel import Card, LinkKey
 from meshfold.testing import CommandFailed, SimulatedMesh
 from msgspec.structs import replace
@@ -349,17 +350,17 @@ async def test_a_token_gives_no_fingerprint_or_pinned_name_of_another_mesh_and_e
     with pytest.raises(CommandFailed, match="has not signed"):
         await thief.command(f"link join --token-file {tmp_path / 'forged'}")
 
-    own_card = LinkHandlers._card
+    own_card = link_handlers._card
 
-    def borrowed_card(handlers: LinkHandlers, link: str) -> Card:
-        return own_card(handlers, link)._replace(
+    def borrowed_card(issuer: Issuer, link: str) -> Card:
+        return own_card(issuer, link)._replace(
             cluster=token.card.cluster,
             identity_root=token.card.identity_root,
             grant_root=token.card.grant_root,
         )
 
     with monkeypatch.context() as patch:
-        patch.setattr(LinkHandlers, "_card", borrowed_card)
+        patch.setattr(link_handlers, "_card", borrowed_card)
         await is_refused(thief, leaked, "south", "has not signed")
     await is_refused(thief, leaked, "oslo", "another site has the name")
 

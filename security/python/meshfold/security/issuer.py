@@ -79,6 +79,19 @@ class IssuerCertificate:
             raise FrameRejected("root", "the issuer belongs to another authority")
         verify(root_pub, DOMAIN, self.raw[:-64], self.raw[-64:])
 
+    @classmethod
+    def of_signer(
+        cls, signed: bytes, domain: bytes, data: bytes, *, cluster: bytes, root_pub: bytes
+    ) -> IssuerCertificate:
+        """Check what `Issuer.sign_with_certificate` returned, and return the certificate. Its voter may have been removed.
+
+        :raises FrameRejected: if no issuer of this mesh has signed the data
+        """
+        certificate = cls.parse(signed[:-64])
+        certificate.verify(cluster=cluster, root_pub=root_pub)
+        verify(certificate.identity_pub, domain, data, signed[-64:])
+        return certificate
+
 
 @dataclass(frozen=True, slots=True)
 class Trust:
@@ -165,6 +178,15 @@ class Issuer(Signer):
         """Generate an issuer with signing keys of its own, which opens the same join requests as this one."""
         keys = (Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate(), self.enrol_private)
         return self._certified(authority, keys, not_before_ms, not_after_ms)
+
+    def with_enrol_key(self, key: bytes) -> Issuer:
+        """Return this issuer with a later enrol key of its mesh. The certificate still names the first one, so do not save it."""
+        enrol_key = X25519PrivateKey.from_private_bytes(key)
+        return Issuer(self._identity_key, self._grant_key, enrol_key, self.certificate, self.delegation)
+
+    def sign_with_certificate(self, domain: bytes, data: bytes) -> bytes:
+        """Return this issuer's certificate, followed by its signature of the data. See `IssuerCertificate.of_signer`."""
+        return self.certificate.raw + self.sign(domain, data)
 
     @classmethod
     def _certified(

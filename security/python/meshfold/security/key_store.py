@@ -1,6 +1,6 @@
 """`KeyStore`: the secret keys of a voter.
 
-They are the root keys of the key tree, the members' keys, and the keys of shreddable routes.
+They are the root keys of the key tree, the members' keys, the keys of shreddable routes, and the enrol keys that have followed the first.
 
 On disk, each key has its own file with mode 0600. The key of a shreddable route is encrypted with a file key in another file.
 Overwriting the 32 bytes of the file key makes it unreadable. This does not protect against earlier copies of the disk
@@ -40,6 +40,7 @@ class KeyStore(Guarded):
         self._roots: dict[tuple[str, int], bytes] = {}
         self._members: list[tuple[int, int, bytes]] = []
         self._outside: dict[OutsideSlot, bytes] = {}
+        self._enrol: dict[int, bytes] = {}
 
     @classmethod
     def generate(cls, folder: Path | None = None) -> KeyStore:
@@ -76,6 +77,8 @@ class KeyStore(Guarded):
             _, epoch, activate_ms = path.stem.split("-")
             store._members.append((int(epoch), int(activate_ms), load_secret(path)))
         store._members.sort()
+        for path in sorted(folder.glob("enrol-*.key")):
+            store._enrol[int(path.stem.removeprefix("enrol-"))] = load_secret(path)
         for path in sorted(folder.glob("outside-*.box")):
             store._load_outside(path)
         return store
@@ -137,6 +140,24 @@ class KeyStore(Guarded):
         """Return the members' keys as (epoch, begin in ms since 1970, key), oldest first."""
         return list(self._members)
 
+    def draw_enrol(self) -> int:
+        """Generate an enrol key, and return its id. The id is random, so a key of a failed attempt is never used later."""
+        key_id = 1 + int.from_bytes(os.urandom(7))
+        self._keep_enrol(key_id, os.urandom(32))
+        return key_id
+
+    def _keep_enrol(self, key_id: int, key: bytes) -> None:
+        if self.folder is not None:
+            path = self.folder / f"enrol-{key_id}.key"
+            destroy(path)
+            save_secret(path, key)
+        self._enrol[key_id] = key
+
+    def enrol_keys(self) -> dict[int, bytes]:
+        """Return the enrol keys by their ids. None is ever erased, because links keep the one with which they were made."""
+        self.check_fork()
+        return dict(self._enrol)
+
     @staticmethod
     def _name(key_class: str, tokens: tuple[str, ...], epoch: int) -> str:
         digest = hashlib.sha256("\n".join((key_class, *tokens)).encode()).hexdigest()[:32]
@@ -193,12 +214,13 @@ class KeyStore(Guarded):
     def stock(self) -> dict[str, bytes]:
         """Return all keys by name. The names are the same at all voters.
 
-        They are `root/CLASS/EPOCH`, `members/EPOCH/FROM` and `outside/CLASS/EPOCH/ADDRESS`.
+        They are `root/CLASS/EPOCH`, `members/EPOCH/FROM`, `enrol/ID` and `outside/CLASS/EPOCH/ADDRESS`.
         """
         self.check_fork()
         # Copy the dictionaries, because other threads add and erase keys.
         by_name = {f"root/{key_class}/{epoch}": key for (key_class, epoch), key in dict(self._roots).items()}
         by_name |= {f"members/{epoch}/{from_ms}": key for epoch, from_ms, key in self._members}
+        by_name |= {f"enrol/{key_id}": key for key_id, key in self.enrol_keys().items()}
         for (key_class, tokens, epoch), key in dict(self._outside).items():
             by_name[f"outside/{key_class}/{epoch}/{'.'.join(tokens)}"] = key
         return by_name
@@ -215,6 +237,8 @@ class KeyStore(Guarded):
                 raise ValueError(f"{len(key)} bytes")
             if kind == "members" and len(rest) == 2:
                 self._keep_members(_number(rest[0], EPOCH_MAX), _number(rest[1], 2**63), key)
+            elif kind == "enrol" and len(rest) == 1:
+                self._keep_enrol(_number(rest[0], 2**63), key)
             elif kind == "root" and len(rest) == 2 and rest[0] in CLASSES:
                 self._keep_root(rest[0], _number(rest[1], EPOCH_MAX), key)
             elif kind == "outside" and len(rest) == 3 and rest[0] in CLASSES:
@@ -234,6 +258,7 @@ class KeyStore(Guarded):
         self._roots.clear()
         self._members.clear()
         self._outside.clear()
+        self._enrol.clear()
 
     def __repr__(self) -> str:
         return "KeyStore(REDACTED)"

@@ -1,10 +1,10 @@
 """The keys of a link's ends, and the secrets of its tokens.
 
-The voters derive them from the key that they share. So the control log has no secret, and a standby, another voter and a restored
-backup all come to the same keys.
+The voters derive them from an enrol key, which they share. So the control log has no secret, and a standby, another voter and a restored
+backup all come to the same keys. The removal of a voter replaces the enrol key: pass the issuer with the right one (`Issuer.with_enrol_key`).
 
 The roots of a mesh are public, so anybody can put them on a card. An endorsement shows that this mesh has made it.
-Layout, in bytes: the certificate of an issuer | its signature of the card 64
+Layout, in bytes: public enrol key 32 | the certificate of an issuer | its signature of the card and that key 64
 """
 
 from __future__ import annotations
@@ -12,9 +12,8 @@ from __future__ import annotations
 import hmac
 from typing import Final
 
-from meshfold.security.frame import SIGNATURE_BYTES
 from meshfold.security.issuer import Issuer, IssuerCertificate
-from meshfold.security.keys import verify
+from meshfold.security.keys import check_x25519_public
 from meshfold.security.tunnel import Card
 
 __all__ = ("check_endorsement", "endorse", "link_seed", "token_secret")
@@ -37,8 +36,9 @@ def token_secret(issuer: Issuer, token_id: bytes) -> bytes:
 
 
 def endorse(issuer: Issuer, card: Card) -> bytes:
-    """Return a voter's word that the keys on a card are those of its mesh."""
-    return issuer.certificate.raw + issuer.sign(CARD_DOMAIN, b"".join(card))
+    """Return a voter's word that the keys on a card, and the issuer's enrol key, are those of its mesh."""
+    enrol_pub = issuer.enrol_private.public_key().public_bytes_raw()
+    return enrol_pub + issuer.sign_with_certificate(CARD_DOMAIN, b"".join(card) + enrol_pub)
 
 
 def check_endorsement(endorsement: bytes, card: Card) -> bytes:
@@ -46,7 +46,13 @@ def check_endorsement(endorsement: bytes, card: Card) -> bytes:
 
     :raises FrameRejected: if no issuer of that mesh has endorsed the card
     """
-    certificate = IssuerCertificate.parse(endorsement[:-SIGNATURE_BYTES])
-    certificate.verify(cluster=card.cluster, root_pub=card.identity_root)
-    verify(certificate.identity_pub, CARD_DOMAIN, b"".join(card), endorsement[-SIGNATURE_BYTES:])
-    return certificate.enrol_pub
+    enrol_pub = endorsement[:32]
+    IssuerCertificate.of_signer(
+        endorsement[32:],
+        CARD_DOMAIN,
+        b"".join(card) + enrol_pub,
+        cluster=card.cluster,
+        root_pub=card.identity_root,
+    )
+    check_x25519_public(enrol_pub)
+    return enrol_pub

@@ -9,11 +9,12 @@ make a signed ciphertext open under another key.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Final
 
 import msgspec
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.security.epochs import Vector, unpack_vector
@@ -118,14 +119,14 @@ class Voucher:
             raw,
         )
 
-    def open(self, issuer: Issuer, mirror: Address) -> dict[str, bytes]:
+    def open(self, enrol_keys: Iterable[X25519PrivateKey], mirror: Address) -> dict[str, bytes]:
         """Return the keys by class, as a voter of the receiving mesh.
 
         :raises FrameRejected: with reason `unwrap` if they are for another mesh or mirror, `commit` if they are not the signed ones
         """
         box = self.raw[-BOX_BYTES:]
         try:
-            both = unwrap(box, [issuer.enrol_private], DOMAIN + mirror.text.encode(), "the voucher")
+            both = unwrap(box, enrol_keys, DOMAIN + mirror.text.encode(), "the voucher")
         except FrameRejected:
             raise FrameRejected("unwrap", f"the voucher is not for {mirror.short} of this mesh") from None
         keys = {"m": both[:32], "d": both[32:]}
@@ -133,9 +134,9 @@ class Voucher:
             self.key_of(keys, key_class, self.address, self.vector)
         return keys
 
-    def forward(self, issuer: Issuer, mirror: Address, voters_pub: bytes) -> bytes:
+    def forward(self, enrol_keys: Iterable[X25519PrivateKey], mirror: Address, voters_pub: bytes) -> bytes:
         """Return the same statement, with the keys encrypted for the voters of a third mesh. Raises as `open`."""
-        return self.raw[:-BOX_BYTES] + _box(self.open(issuer, mirror), voters_pub, mirror)
+        return self.raw[:-BOX_BYTES] + _box(self.open(enrol_keys, mirror), voters_pub, mirror)
 
     def key_of(
         self, keys: Mapping[str, bytes], key_class: str, address: Address, vector: Vector

@@ -136,6 +136,8 @@ class LinkedSite(Record, frozen=True, kw_only=True, omit_defaults=True):
     #: the key of its voters, and what they call this site
     voters_pub: bytes
     our_name: str
+    #: the enrol key from which the key of this site's end is derived
+    key_id: int
     #: if this site has joined that one: what it shows there to be admitted, and the relay that the token named
     application: bytes = b""
     relay: str = ""
@@ -146,9 +148,13 @@ class LinkedSite(Record, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class PlannedLink(Record, frozen=True):
-    """A table of the rules, with the secret from which the keys of its ends are made, and their card."""
+    """A table of the rules, with the secret from which the keys of its ends are made, and their card.
+
+    A plan has a table once for each enrol key that its sites and tokens use.
+    """
 
     table: LinkTable
+    key_id: int
     seed: bytes
     card: Card
     #: whether a token of it is valid
@@ -180,6 +186,8 @@ class AdmitSite(ChangeRequest, frozen=True):
 
     link: Name
     message: Annotated[bytes, msgspec.Meta(max_length=8192)]
+    #: of the `PlannedLink` at which it has arrived
+    key_id: int = 0
 
 
 class AskSite(Record, frozen=True):

@@ -15,10 +15,10 @@ from meshfold.mesh.sites.link import RETRY_S
 from meshfold.mesh.sites.listener import serve
 from meshfold.mesh.sites.parts import Parts
 from meshfold.mesh.sites.relay_access import RelayAccess
-from meshfold.mesh.sites.relay_connection import RelayConnection, caller
+from meshfold.mesh.sites.relay_connection import RelayConnection, caller, subject_prefix
 from meshfold.security.tunnel import Application, Card, LinkKey, read_application
 
-__all__ = ("Door", "DoorPlan", "trusted_relays")
+__all__ = ("Door", "DoorPlan", "trusted_relays", "with_servers")
 
 #: Sites that wait for the voters' decision at once. Others say hello again.
 ADMITTING_MAX: Final = 16
@@ -32,6 +32,7 @@ class DoorPlan(NamedTuple):
     """All that a door depends on."""
 
     link: str
+    key_id: int
     url: str
     listen: str
     ours: Card
@@ -39,6 +40,8 @@ class DoorPlan(NamedTuple):
     theirs: Card | None
     #: whether the site's password or token for relays may be sent there
     is_trusted: bool
+    #: the subjects of the server on `listen`, if this door runs it
+    served: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, link: PlannedLink, site: LinkedSite | None, trusted: Collection[str]) -> DoorPlan:
@@ -49,7 +52,19 @@ class DoorPlan(NamedTuple):
         table = link.table
         theirs = site.card if site is not None and site.application else None
         url = _own_url(table) or (site.relay if site is not None else "")
-        return cls(table.name, url, table.listen, link.card, theirs, url in trusted)
+        return cls(table.name, link.key_id, url, table.listen, link.card, theirs, url in trusted)
+
+
+def with_servers(doors: Collection[DoorPlan]) -> dict[DoorPlan, DoorPlan]:
+    """Return the final plan of each door. Of the doors of a link that listens, one runs the server for all."""
+    final = {door: door for door in doors}
+    for link in sorted({door.link for door in doors if door.listen}):
+        subjects = {
+            f"{subject_prefix(door.theirs or door.ours)}.>": door for door in doors if door.link == link
+        }
+        first = subjects[min(subjects)]
+        final[first] = first._replace(served=tuple(sorted(subjects)))
+    return final
 
 
 def _own_url(table: LinkTable) -> str:
@@ -100,7 +115,7 @@ class Door:
             note=partial(self._note, "relay"),
             stranger=self._meet,
         )
-        if plan.listen:
+        if plan.served:
             scope.every("listening", RETRY_S, self._listen)
         scope.every("connecting", RETRY_S, partial(self._connect, access))
 
@@ -127,7 +142,7 @@ class Door:
         folder = self._parts.me.store.restart_state.folder / "relays" / self._plan.link
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
-            await serve(folder, self._plan.listen, self.relay.pattern, partial(self._note, "server"))
+            await serve(folder, self._plan.listen, self._plan.served, partial(self._note, "server"))
         except MeshfoldError as error:
             self._note("server", str(error))
 
@@ -149,7 +164,9 @@ class Door:
 
     async def _admit(self, name: str, hello: bytes, application: Application) -> None:
         try:
-            await self._parts.voter_client.ask(LINK_ADMIT, AdmitSite(self._plan.link, hello))
+            await self._parts.voter_client.ask(
+                LINK_ADMIT, AdmitSite(self._plan.link, hello, self._plan.key_id)
+            )
             self._hellos[name] = hello
             self._on_admitted()
         except (ConfigError, WiringError) as error:

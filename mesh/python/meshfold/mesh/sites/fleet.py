@@ -17,7 +17,7 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.protocol.link_summary import LinkSummary, summary_of
 from meshfold.mesh.protocol.links import LinkPlan
 from meshfold.mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, CheckStream, ListedRoute, SoughtEntry
-from meshfold.mesh.sites.door import Door, DoorPlan, trusted_relays
+from meshfold.mesh.sites.door import Door, DoorPlan, trusted_relays, with_servers
 from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold.mesh.sites.importer import LaneImporter
 from meshfold.mesh.sites.journal import open_journal
@@ -73,17 +73,20 @@ class LinkFleet:
 
     async def follow(self, plan: LinkPlan) -> None:
         """Start and stop links and their doors."""
-        tables = {link.table.name: link for link in plan.links}
+        tables = {(link.table.name, link.key_id): link for link in plan.links}
         # Tokens do not concern the sites that have joined.
         wanted = {
-            site.name: PlannedEnd(structs.replace(tables[site.link], invites=False), site)
+            site.name: PlannedEnd(structs.replace(tables[site.link, site.key_id], invites=False), site)
             for site in plan.sites
-            if site.link in tables
+            if (site.link, site.key_id) in tables
         }
         trusted = trusted_relays(plan)
         door_of = {name: DoorPlan.of(*planned, trusted) for name, planned in wanted.items()}
         doors = {DoorPlan.of(link, None, trusted): link.seed for link in plan.links if link.invites}
         doors |= {door_of[name]: planned.link.seed for name, planned in wanted.items()}
+        final = with_servers(doors)
+        doors = {final[door_plan]: seed for door_plan, seed in doors.items()}
+        door_of = {name: final[door_plan] for name, door_plan in door_of.items()}
         for name, kept in list(self._kept.items()):
             if wanted.get(name) != kept.planned or door_of[name] != kept.door:
                 await self._kept.pop(name).scope.close()

@@ -123,14 +123,14 @@ class LinkFolder:
             raise ConfigError(f"{path} is invalid: {error}", item=str(path)) from None
 
     def prepare(self, settings: LinkSettings) -> None:
-        """Save the settings. The journal of an earlier site with this name is removed. Hold `running` for it.
+        """Save the settings. A journal whose statements are for other keys is removed. Hold `running` for it.
 
         :raises OSError: if the folder cannot be written
         """
         known = None
         with contextlib.suppress(ConfigError):
             known = self.read()
-        if known is not None and known.theirs != settings.theirs:
+        if known is not None and (known.ours, known.theirs) != (settings.ours, settings.theirs):
             for path in self.path.glob(f"{self.journal.name}*"):
                 path.unlink()
         if known != settings:

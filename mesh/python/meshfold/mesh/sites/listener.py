@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -19,13 +19,13 @@ __all__ = ("serve",)
 START_S: Final = 1.0
 
 
-async def serve(folder: Path, address: str, subjects: str, working: Callable[[], None]) -> None:
+async def serve(folder: Path, address: str, subjects: Sequence[str], working: Callable[[], None]) -> None:
     """Run the server until cancelled. A client needs no login, but can use only the link's random subjects.
 
     :param address: HOST:PORT
     :raises ConfigError: if it ends, or nats-server is not installed
     """
-    user = {"user": "link", "permissions": {"publish": [subjects], "subscribe": [subjects]}}
+    user = {"user": "link", "permissions": {"publish": subjects, "subscribe": subjects}}
     config = folder / "server.conf"
     log = folder / "server.log"
     settings = {"listen": address, "no_auth_user": "link", "authorization": {"users": [user]}}

@@ -24,7 +24,7 @@ from meshfold.mesh.transport.connection import NatsConnection
 from meshfold.mesh.transport.dialing import Dialing
 from meshfold.security.tunnel import Card
 
-__all__ = ("SUBJECTS_DENIED", "RelayConnection", "caller")
+__all__ = ("SUBJECTS_DENIED", "RelayConnection", "caller", "subject_prefix")
 
 #: The largest message of a tunnel.
 MESSAGE_BYTES_MAX: Final = 64 * 1024
@@ -49,6 +49,11 @@ def _name(card: Card, size_bytes: int) -> str:
 def caller(joiner: Card) -> str:
     """Return the 8 characters by which the relay connection knows a joining end."""
     return _name(joiner, 6)
+
+
+def subject_prefix(inviter: Card) -> str:
+    """Return what all subjects of an inviting end's links begin with."""
+    return f"mflink.{_name(inviter, 9)}"
 
 
 class _End(NamedTuple):
@@ -76,9 +81,7 @@ class RelayConnection:
         self._scope = scope
         self._note = note
         self._stranger = stranger
-        prefix = f"mflink.{_name(inviter, 9)}"
-        #: matches all subjects of the inviting end's links
-        self.pattern = f"{prefix}.>"
+        prefix = subject_prefix(inviter)
         self._ours = f"{prefix}.a.*" if joiner is None else f"{prefix}.b.{caller(joiner)}"
         self._theirs = f"{prefix}.b." if joiner is None else f"{prefix}.a."
         self._ends: dict[str, _End] = {}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hmac
 from typing import Final
 
 import msgspec
@@ -61,7 +60,7 @@ class Admissions:
         self._control = control
         self._grants = grants
         self._files = Invites(control.authority)
-        self.invites = InviteLog(control.log, control.authority)
+        self.invites = InviteLog(control.log, control.enrol_keys)
         self.server = JoinServer(
             control.authority,
             connection.transport,
@@ -152,9 +151,9 @@ class Admissions:
         return NOTHING
 
     def _check_proof(self, sender: Identity, request: PutInvite) -> None:
-        """Return if an invite comes from a voter or its folder. An administrator without an issuer may not make tokens."""
-        expected = self._files.proof(request.invite)
-        if not hmac.compare_digest(request.proof, expected):
+        """Return if an invite comes from a present voter or its folder. An administrator without an issuer may not make tokens."""
+        signer = self._files.signer_of(request)
+        if signer is None or not self._trust.known_voters.has_issuer(signer):
             self._trust.require_voter(sender)
 
     async def listing(self, sender: Identity, request: Nothing) -> InviteList:

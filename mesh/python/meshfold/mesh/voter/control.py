@@ -16,6 +16,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action, require_admin
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.sealing import Sealing
@@ -31,11 +32,12 @@ from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.voter.credential_renewal import CredentialRenewal
 from meshfold.mesh.voter.dormancy import Dormancy
 from meshfold.mesh.voter.election_handlers import ElectionHandlers, election_row
+from meshfold.mesh.voter.enrol_keys import EnrolKeys
 from meshfold.mesh.voter.held_rights import HeldRights
 from meshfold.mesh.voter.log_handlers import LogHandlers
 from meshfold.mesh.voter.member_registry import MemberRegistry
 from meshfold.mesh.voter.policy_signing import PolicySigning
-from meshfold.mesh.voter.policy_store import PolicyStore
+from meshfold.mesh.voter.policy_store import VOTERS_KEY, PolicyStore
 from meshfold.mesh.voter.raft_transport import RaftTransport, raft_id
 from meshfold.mesh.voter.roster_handlers import RosterHandlers
 from meshfold.mesh.voter.rules_log import RulesLog
@@ -73,6 +75,7 @@ class Control:
         self._elections = ElectionHandlers(me.context, me.keys, trust, responder, elections)
         RosterHandlers(me.clock, trust.book, responder, elections)
         self.authority = authority
+        self.enrol_keys = EnrolKeys(authority.issuer, policy_store.tree.store, log)
         self.rules = RulesLog(log, me.clock, is_open=authority.is_open)
         self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority, self.rules)
         self.dormancy = Dormancy(me.clock, trust, log, self.rules, self.members)
@@ -140,6 +143,16 @@ class Control:
     def allow_replicas(self) -> None:
         """Accept Raft messages of the voters and learners that are known now. This voter's log may not name them yet."""
         self.log.allow([raft_id(tag) for tag in self._trust.known_voters.replicas])
+
+    async def fetch_enrol_key(self) -> None:
+        """Fetch the keys that this voter has missed, if the current enrol key is one of them. Its backups need it.
+
+        :raises NoQuorum: if the voters that answer do not have them
+        """
+        if not self.enrol_keys.has(self.enrol_keys.current_id):
+            # First, or it would give the keys to a voter of whose removal it has not heard.
+            self._trust.known_voters.take(VoterState(self.log.state.values[VOTERS_KEY].value))
+            await self.signing.catch_up()
 
     @property
     def leads(self) -> bool:

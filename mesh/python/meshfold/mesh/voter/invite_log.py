@@ -1,6 +1,6 @@
 """Join tokens and their uses in the control log, so that any voter can admit a node, and no token is used too often.
 
-invite/ID          expiry 8 | the invite, encrypted with a key that only voters have; only the expiry if it was withdrawn
+invite/ID          expiry 8 | id of an enrol key 8 | the invite, encrypted under that key; only the expiry if it was withdrawn
 invite-use/ID/N    the Nth request that used it, and its answer
 """
 
@@ -13,9 +13,9 @@ import msgspec
 
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import NoQuorum
-from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.invites import KEPT_MS, Admission, Invite
 from meshfold.mesh.protocol.subjects import GROUP
+from meshfold.mesh.voter.enrol_keys import EnrolKeys
 from meshfold.security import seal_secret, unseal_secret
 
 __all__ = ("InviteLog",)
@@ -27,11 +27,13 @@ USES: Final = "invite-use/"
 class InviteLog:
     """The invites of the control log. Reads see what this voter has applied; writes raise as the log."""
 
-    def __init__(self, log: RaftLog, authority: AuthorityFolder) -> None:
+    def __init__(self, log: RaftLog, enrol_keys: EnrolKeys) -> None:
         self._log = log
-        self._key = hashlib.sha256(
-            b"MF1 invites\0" + authority.issuer.enrol_private.private_bytes_raw()
-        ).digest()
+        self._enrol_keys = enrol_keys
+
+    def _key(self, key_id: int) -> bytes:
+        enrol_key = self._enrol_keys.issuer(key_id).enrol_private.private_bytes_raw()
+        return hashlib.sha256(b"MF1 invites\0" + enrol_key).digest()
 
     def knows(self, token_id: bytes, *, withdrawn: bool = False) -> bool:
         """Whether the log has a token; with `withdrawn`, whether it has it as withdrawn."""
@@ -44,7 +46,8 @@ class InviteLog:
         saved = values.get(INVITES + token_id.hex())
         if saved is None or not saved.value[8:]:
             return None
-        invite = msgspec.msgpack.decode(unseal_secret(saved.value[8:], key=self._key), type=Invite)
+        key = self._key(int.from_bytes(saved.value[8:16]))
+        invite = msgspec.msgpack.decode(unseal_secret(saved.value[16:], key=key), type=Invite)
         while (use := values.get(_next_use(invite))) is not None:
             invite.admissions.append(msgspec.msgpack.decode(use.value, type=Admission))
         return invite
@@ -81,7 +84,9 @@ class InviteLog:
     async def add(self, invite: Invite) -> None:
         """Add an invite and the uses that it names, unless the log knows the token."""
         unused = msgspec.structs.replace(invite, admissions=[])
-        value = _expiry(invite) + seal_secret(msgspec.msgpack.encode(unused), key=self._key)
+        key_id = self._enrol_keys.current_id
+        sealed = seal_secret(msgspec.msgpack.encode(unused), key=self._key(key_id))
+        value = _expiry(invite) + key_id.to_bytes(8) + sealed
         for admission in invite.admissions:
             await self._log.compare_and_set(_next_use(unused), msgspec.msgpack.encode(admission), 0)
             unused.admissions.append(admission)

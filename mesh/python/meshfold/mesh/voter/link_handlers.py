@@ -34,10 +34,11 @@ from meshfold.mesh.protocol.links import (
 )
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION, SPANS
 from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.enrol_keys import FIRST_ID
 from meshfold.mesh.voter.link_registry import IssuedToken, LinkRegistry
 from meshfold.mesh.voter.link_token import SiteIntroduction, SiteToken
 from meshfold.mesh.voter.policy_rules import topmost
-from meshfold.security import GrantBook, Identity
+from meshfold.security import GrantBook, Identity, Issuer
 from meshfold.security.key_tree import path_of
 from meshfold.security.link_keys import check_endorsement, endorse, link_seed, token_secret
 from meshfold.security.tunnel import Card, LinkKey, read_application, write_application
@@ -69,6 +70,12 @@ def _row(site: LinkedSite) -> SiteRow:
     return SiteRow(site.name, site.link, site.card.fingerprint)
 
 
+def _card(issuer: Issuer, link: str) -> Card:
+    key = LinkKey(link_seed(issuer, link))
+    trust = issuer.trust
+    return Card(key.sign_pub, trust.cluster, trust.identity_root, trust.grant_root, key.tunnel_pub)
+
+
 def _voters_pub(name: str, card: Card, endorsement: bytes) -> bytes:
     """Return the key of a site's voters, if the fingerprint of its card is its own."""
     try:
@@ -86,6 +93,7 @@ class LinkHandlers:
         self._book = book
         self._audit = audit
         self._control = control
+        self._enrol_keys = control.enrol_keys
         self._registry = LinkRegistry(control.log)
         self._changing = asyncio.Lock()
 
@@ -98,12 +106,6 @@ class LinkHandlers:
                 item=name,
             )
         return table
-
-    def _card(self, link: str) -> Card:
-        issuer = self._control.authority.issuer
-        key = LinkKey(link_seed(issuer, link))
-        trust = issuer.trust
-        return Card(key.sign_pub, trust.cluster, trust.identity_root, trust.grant_root, key.tunnel_pub)
 
     def _linked(self) -> list[LinkedSite]:
         return [site for site in self._registry.sites() if not site.removed_at]
@@ -130,14 +132,15 @@ class LinkHandlers:
                 f"{TOKENS_MAX} tokens are valid", fix="use --uses, or `link withdraw`", item="link"
             )
         until_ms = now_ms + int(1000 * request.valid_s)
+        key_id = self._enrol_keys.current_id
         issued = IssuedToken(
-            table.name, check_site(request.name), until_ms, request.uses, self._registry.index
+            table.name, check_site(request.name), until_ms, request.uses, self._registry.index, key_id
         )
         new_id = os.urandom(16)
         await self._registry.put_token(new_id.hex(), issued)
-        issuer = self._control.authority.issuer
+        issuer = self._enrol_keys.issuer(key_id)
         secret = token_secret(issuer, new_id)
-        card = self._card(table.name)
+        card = _card(issuer, table.name)
         ours = (card, endorse(issuer, card))
         return LinkToken(
             SiteToken(new_id, secret, request.name, table.relay, *ours, until_ms).encode(), until_ms
@@ -161,12 +164,13 @@ class LinkHandlers:
         """
         require_admin(self._book, sender, "join another site")
         token = SiteToken.parse(request.token.strip())
-        issuer = self._control.authority.issuer
+        key_id = self._enrol_keys.current_id
+        issuer = self._enrol_keys.issuer(key_id)
         if token.card.cluster == issuer.trust.cluster:
             raise ConfigError("this mesh made the token", fix="join at the other site", item="token")
         tables = (table for table in self._control.rules.current.links if table.has(token.site))
         table = next(tables, None) or self._table(token.site)
-        card = self._card(table.name)
+        card = _card(issuer, table.name)
         introduction = SiteIntroduction(token.id, check_site(request.name), endorse(issuer, card))
         site = LinkedSite(
             name=token.site,
@@ -174,6 +178,7 @@ class LinkHandlers:
             card=token.card,
             voters_pub=_voters_pub(token.site, token.card, token.endorsement),
             our_name=request.name,
+            key_id=key_id,
             application=write_application(token.secret, card, introduction.encode()),
             relay=token.relay,
         )
@@ -188,13 +193,16 @@ class LinkHandlers:
         """
         require_link_node(self._book, sender)
         table = self._table(request.link)
-        issuer = self._control.authority.issuer
+        issuer = self._enrol_keys.issuer(request.key_id)
         application = read_application(LinkKey(link_seed(issuer, table.name)), request.message)
         said = SiteIntroduction.parse(application.introduction)
         name = check_site(said.name)
         async with self._changing:
             known = self._registry.site(name)
             if known is not None and known.card == application.card and not known.removed_at:
+                if known.key_id != request.key_id:
+                    what = f"{name} is linked with another key of this site; `meshfold link rm {name}` there ends that"
+                    raise ConfigError(what, fix="then invite it again", item=name)
                 self._check_name(table, known)
                 return _row(known)
             token = self._registry.tokens().get(said.token_id.hex())
@@ -202,7 +210,7 @@ class LinkHandlers:
             if (
                 not is_valid
                 or token is None
-                or token.link != table.name
+                or (token.link, token.key_id) != (table.name, request.key_id)
                 or token.until_ms < self._clock.now_ms()
             ):
                 raise ConfigError(
@@ -215,6 +223,7 @@ class LinkHandlers:
                 card=application.card,
                 voters_pub=_voters_pub(name, application.card, said.endorsement),
                 our_name=token.our_name,
+                key_id=token.key_id,
             )
             self._check_name(table, site)
             used = structs.replace(token, sites=tuple(dict.fromkeys((*token.sites, name))))
@@ -237,7 +246,9 @@ class LinkHandlers:
             fix = f"add it to `sites` of [links.{table.name}], or let it join with another --as"
             raise ConfigError(f"the link {table.name} has no site {site.name}", fix=fix, item=site.name)
         if known is not None and not known.removed_at and known.card != site.card:
-            fix = f"if it was made anew, run `meshfold link rm {site.name}` and invite it again"
+            fix = (
+                f"if it was made anew or has new keys, run `meshfold link rm {site.name}` and invite it again"
+            )
             raise ConfigError(f"another site has the name {site.name}", fix=fix, item=site.name)
         for link in self._control.rules.current.links:
             if link.origins.get(site.name, site.card.fingerprint) != site.card.fingerprint:
@@ -301,6 +312,8 @@ class LinkHandlers:
         sites = self._linked()
         if lost := [site.name for site in sites if not self._is_in_rules(site)]:
             return f"the rules have no link for {_some(lost)}; put it back, or run `meshfold link rm`"
+        if lost := [site.name for site in sites if not self._enrol_keys.has(site.key_id)]:
+            return f"the key of the link to {_some(lost)} was lost in a rebuild; run `meshfold link rm` at both sites, and link them again"
         if sites and await self.runner() is None:
             return (
                 f"no node runs the links to {_some([site.name for site in sites])}; start `meshfold link run`"
@@ -312,9 +325,9 @@ class LinkHandlers:
         require_link_node(self._book, sender)
         control = self._control
         now_ms = self._clock.now_ms()
-        inviting = sorted(
-            {token.link for token in self._registry.tokens().values() if token.until_ms >= now_ms}
-        )
+        keys = self._enrol_keys
+        tokens = [token for token in self._registry.tokens().values() if token.until_ms >= now_ms]
+        inviting = sorted({(token.link, token.key_id) for token in tokens if keys.has(token.key_id)})
         version = f"{control.rules.revision.revision} {self._registry.sites_version} {inviting}"
         nodes = [
             member
@@ -323,16 +336,16 @@ class LinkHandlers:
         ]
         if version == request.version:
             return LinkPlan(version, len(nodes) > 1)
-        links = [
-            PlannedLink(
-                table,
-                link_seed(control.authority.issuer, table.name),
-                self._card(table.name),
-                table.name in inviting,
-            )
-            for table in control.rules.current.links
-        ]
-        return LinkPlan(version, len(nodes) > 1, links, list(filter(self._is_in_rules, self._linked())))
+        sites = [site for site in self._linked() if self._is_in_rules(site) and keys.has(site.key_id)]
+        used = sorted({*inviting, *((site.link, site.key_id) for site in sites)})
+        links: list[PlannedLink] = []
+        for table in control.rules.current.links:
+            # The link's node gets no seed of a later key before a token or a site uses it.
+            for key_id in [key_id for link, key_id in used if link == table.name] or [FIRST_ID]:
+                issuer = keys.issuer(key_id)
+                ours = link_seed(issuer, table.name), _card(issuer, table.name)
+                links.append(PlannedLink(table, key_id, *ours, (table.name, key_id) in inviting))
+        return LinkPlan(version, len(nodes) > 1, links, sites)
 
 
 def _some(names: list[str]) -> str:

@@ -36,6 +36,8 @@ class IssuedToken(msgspec.Struct, frozen=True):
     uses: int
     #: the index of the control log at which it was written
     written_at: int
+    #: the enrol key from which its secret, and the key of this end, are derived
+    key_id: int
     #: the sites that it has admitted
     sites: tuple[str, ...] = ()
 

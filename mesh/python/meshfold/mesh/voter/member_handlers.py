@@ -96,7 +96,7 @@ class MemberHandlers:
                 keys = [node.node_pub for node in family]
                 await store.revoke([*keys, *(grant.hash for grant in grants)], None)
         record = store.record
-        tokens = InviteLog(self._control.log, self._control.authority).open_for(
+        tokens = InviteLog(self._control.log, self._control.enrol_keys).open_for(
             identity.name, self._me.clock.now_ms()
         )
         retired = RetiredMember(

@@ -32,6 +32,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.voter.credential_renewal import GRANTS
+from meshfold.mesh.voter.enrol_keys import CURRENT_KEY
 from meshfold.mesh.voter.key_rotation import RotationPlan
 from meshfold.mesh.voter.last_signed import Rank
 from meshfold.mesh.voter.member_registry import RETIRED
@@ -379,6 +380,8 @@ class PolicyStore:
         """Replace every key, because a node that knows them all is no longer a voter. Also revoke these public keys."""
         await self.lead()
         at_ms = await self._draw_members()
+        async with self._changing:
+            enrol_key_id = await asyncio.to_thread(self.tree.store.draw_enrol)
 
         def raised(record: PolicyRecord) -> PolicyRecord:
             paths = [(), *shreddable_below(record.epochs, [()])]
@@ -387,6 +390,7 @@ class PolicyStore:
             return replace(record, policy_epoch=epoch, revoked=record.revoked | revoked, epochs=epochs)
 
         await self.change(raised)
+        await self._log.put(CURRENT_KEY, b"%d" % enrol_key_id)
         await self._announce([()], members=True)
 
     async def revoke(self, items: Iterable[bytes], grant: Grant | None) -> PolicyRecord:

@@ -34,6 +34,7 @@ from meshfold.mesh.member.enrolment import (
 )
 from meshfold.mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterState
 from meshfold.mesh.member.known_voters import KnownVoters
+from meshfold.mesh.voter.enrol_keys import CURRENT_KEY
 from meshfold.mesh.voter.invite_log import INVITES
 from meshfold.mesh.voter.policy_rules import shreddable_below
 from meshfold.mesh.voter.policy_store import NEXT_KEY, POLICY_KEY, VOTERS_KEY
@@ -104,7 +105,7 @@ def rebuild(
         voters = VoterList.propose(root, max(known.number + POLICIES_SKIPPED, now_ms), (), (voter,), now_ms)
         tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))
         record = _policy(seen, own, tree, {voter.node_pub for voter in lost}, now_ms)
-        _rewrite(state, record, voters)
+        _rewrite(state, record, voters, tree.store.draw_enrol())
         # The original of a backup may have started again. With an incarnation in between, this copy is not taken for its clone.
         files.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
         write_group(folder / "raft", raft_id(identity.tag), state, term + 1)
@@ -186,10 +187,11 @@ def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> 
     return epochs.with_raises(raises, now_ms)
 
 
-def _rewrite(state: KeyValues, record: PolicyRecord, voters: VoterList) -> None:
+def _rewrite(state: KeyValues, record: PolicyRecord, voters: VoterList, enrol_key_id: int) -> None:
     """Change the state. The voter finishes the rebuild like any change of voters, and lists its keys again."""
     values = {key: saved.value[:8] for key, saved in state.snapshot(INVITES).items()}
     values |= {POLICY_KEY: record.encode(), VOTERS_KEY: voters.encode(), NEXT_KEY: voters.encode()}
+    values[CURRENT_KEY] = b"%d" % enrol_key_id
     commands = [Command(Op.PUT, key, value) for key, value in values.items()]
     commands += [Command(Op.DELETE, key) for key in state.snapshot(KEYS)]
     # Each earlier rebuild may have skipped ahead of the clock. The policy tells how many there were, even if this log is older.

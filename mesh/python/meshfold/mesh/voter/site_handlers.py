@@ -49,11 +49,13 @@ class SiteHandlers:
     async def vouch(self, sender: Identity, query: Vouch) -> Vouched:
         """Answer `site_vouch`. See `Vouchers.write`."""
         address = Address.parse(query.route)
-        issuer = self._control.authority.issuer
         recipient = self._recipient(sender, address, query.recipient.decode(errors="replace"))
         try:
             if is_mirror(address.text):
-                voucher = self._checked(query.voucher, address).forward(issuer, address, recipient.voters_pub)
+                enrol_keys = self._control.enrol_keys.all()
+                voucher = self._checked(query.voucher, address).forward(
+                    enrol_keys, address, recipient.voters_pub
+                )
             else:
                 voucher = self._write(address, query, recipient)
         except FrameRejected as error:
@@ -125,7 +127,7 @@ class SiteHandlers:
             )
         try:
             voucher = self._checked(query.voucher, mirror)
-            keys = voucher.open(self._control.authority.issuer, mirror)
+            keys = voucher.open(self._control.enrol_keys.all(), mirror)
         except FrameRejected as error:
             return Keys(refused=error.reason)
         revoked = self._registry.revoked(mirror.variant).get(

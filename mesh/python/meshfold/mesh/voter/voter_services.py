@@ -232,6 +232,7 @@ class VoterServices:
         control = self.control
         admissions = self.admissions
         self.expires_ms = {"issuer": self._parts.trust.known_voters.term_ends_ms}
+        await control.fetch_enrol_key()
         if (until_ms := admissions.invites.fleets_until_ms(self._parts.me.clock.now_ms())) is not None:
             self.expires_ms["join_token"] = until_ms
         await admissions.upload_all()

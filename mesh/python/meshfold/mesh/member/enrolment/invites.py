@@ -8,7 +8,6 @@ A token can be made and withdrawn here while no voter runs. The voters copy that
 
 from __future__ import annotations
 
-import hmac
 import os
 import time
 from pathlib import Path
@@ -16,14 +15,14 @@ from typing import Final
 
 import msgspec
 
-from meshfold.core.errors import ConfigError
+from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.base.files import as_config_error, write_private
 from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
 from meshfold.mesh.protocol.members import InviteRow, PutInvite
 from meshfold.mesh.protocol.subjects import Subjects, cluster_text
 from meshfold.mesh.rules.reserved_names import refuse_reserved_name
 from meshfold.mesh.transport.broker import Permissions
-from meshfold.security import Capability
+from meshfold.security import Capability, IssuerCertificate
 from meshfold.security.join import SECRET_BYTES, JoinToken
 
 __all__ = ("Invite", "Invites")
@@ -35,6 +34,7 @@ KEPT_MS: Final = 30 * 86_400_000
 USES_MAX: Final = 1000
 #: Appended to the name of a withdrawn token's file.
 WITHDRAWN: Final = ".withdrawn"
+PROOF_DOMAIN: Final = b"MF1 invite"
 
 
 class Admission(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -178,12 +178,21 @@ class Invites:
     def offer(self, token_id: bytes) -> PutInvite:
         """Return the request that gives a token to the other voters."""
         encoded = msgspec.msgpack.encode(self.find(token_id))
-        return PutInvite(encoded, proof=self.proof(encoded))
+        return PutInvite(encoded, proof=self._authority.issuer.sign_with_certificate(PROOF_DOMAIN, encoded))
 
-    def proof(self, encoded: bytes) -> bytes:
-        """Return a proof for other voters that an encoded invite comes from the folder of a voter."""
-        key = self._authority.issuer.enrol_private.private_bytes_raw()
-        return hmac.digest(key, b"MF1 invite\0" + encoded, "sha256")
+    def signer_of(self, request: PutInvite) -> bytes | None:
+        """Return the public key of the issuer from whose folder an offered invite comes; None if its proof is not valid."""
+        trust = self._authority.issuer.trust
+        try:
+            return IssuerCertificate.of_signer(
+                request.proof,
+                PROOF_DOMAIN,
+                request.invite,
+                cluster=trust.cluster,
+                root_pub=trust.identity_root,
+            ).identity_pub
+        except FrameRejected:
+            return None
 
     def _prune(self, now_ms: int) -> None:
         """Delete tokens that expired long ago."""

@@ -1,0 +1,202 @@
+"""Nothing in the folder of a removed voter leads to a link key or a token that is made after its removal."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import shutil
+from pathlib import Path
+
+import meshfold as mf
+import node_parts
+import pytest
+from meshfold.core.errors import ConfigError, GrantDenied
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.enrolment.invites import Invites
+from meshfold.mesh.protocol.links import LINK_PLAN, AskLinkPlan
+from meshfold.mesh.protocol.members import INVITE_PUT
+from meshfold.mesh.sites.door import DoorPlan, with_servers
+from meshfold.mesh.sites.relay_connection import subject_prefix
+from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.invite_log import INVITES
+from meshfold.mesh.voter.link_token import SiteToken
+from meshfold.security import unseal_secret
+from meshfold.security.join import JoinToken
+from meshfold.security.link_keys import check_endorsement, link_seed, token_secret
+from meshfold.security.tunnel import Card, LinkKey
+from meshfold.testing import SimulatedMesh
+
+ORDERS = mf.route("office/fleet/orders", str, keep="7d")
+FUEL = mf.route("engine/fuel/used", int, keep="7d")
+
+
+class Thief:
+    """Has a copy of a voter's folder, and tries each key in it in the place of the enrol key."""
+
+    def __init__(self, folder: Path, copy: Path) -> None:
+        shutil.copytree(folder, copy, ignore=shutil.ignore_patterns("*.sock"))
+        self.authority = AuthorityFolder.open(copy / "authority")
+        self._files = [path.read_bytes() for path in sorted(copy.rglob("*")) if path.is_file()]
+        self._keys = [content for content in self._files if len(content) == 32]
+        self._issuers = list(map(self.authority.issuer.with_enrol_key, self._keys))
+
+    def has(self, secret: bytes) -> bool:
+        return any(secret in content for content in self._files)
+
+    def is_end(self, link: str, card: Card) -> bool:
+        seeds = (*self._keys, *(link_seed(issuer, link) for issuer in self._issuers))
+        return any(LinkKey(seed).tunnel_pub == card.tunnel_pub for seed in seeds)
+
+    def gets_of_link(self, link: str, token: SiteToken) -> set[str]:
+        secrets = [token_secret(issuer, token.id) for issuer in self._issuers]
+        public = [issuer.enrol_private.public_key().public_bytes_raw() for issuer in self._issuers]
+        found = {
+            "token": token.secret in secrets or self.has(token.secret),
+            "link key": self.is_end(link, token.card),
+            "vouchers": check_endorsement(token.endorsement, token.card) in public,
+        }
+        return {name for name, is_found in found.items() if is_found}
+
+    def opens_invite(self, control: Control, token: JoinToken) -> bool:
+        """It is given the present control log, which an administrator can read."""
+        sealed = control.log.state.values[INVITES + token.id.hex()].value[16:]
+        for key in self._keys:
+            with contextlib.suppress(ConfigError):
+                return token.secret in unseal_secret(
+                    sealed, key=hashlib.sha256(b"MF1 invites\0" + key).digest()
+                )
+        return self.has(token.secret)
+
+
+def control_of(mesh: SimulatedMesh, name: str) -> Control:
+    node = mesh.node(name)
+    assert node is not None
+    return node_parts.control_of(node)
+
+
+async def invite_site(harbour: SimulatedMesh) -> tuple[Path, SiteToken]:
+    path = harbour.root_key.with_name("ships.token")
+    path.unlink(missing_ok=True)
+    await harbour.command(f"link invite ship-1 --uses 5 --out {path}")
+    return path, SiteToken.parse(path.read_text().strip())
+
+
+async def invite_node(mesh: SimulatedMesh, name: str) -> JoinToken:
+    path = mesh.root_key.with_name(f"{name}.token")
+    await mesh.command(f"invite {name} --out {path}")
+    await mesh.advance(6)
+    return JoinToken.decode(path.read_text())
+
+
+async def change_voter(mesh: SimulatedMesh, verb: str, name: str) -> None:
+    await mesh.command(f"voter {verb} {name} --key-file {mesh.root_key}")
+
+
+async def test_no_secret_of_a_removed_voter_leads_to_a_later_key_or_token(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    mesh = simulated_mesh
+    await mesh.apply('[links.ship-1]\nrelay = "nats://relay:4222"')
+    await mesh.start("hub-2", "hub-3")
+    # The second thief has the key that has followed the first one.
+    for name in ("hub-2", "hub-3"):
+        await change_voter(mesh, "add", name)
+        _, earlier_link = await invite_site(mesh)
+        earlier_node = await invite_node(mesh, f"before-{name}")
+        thief = Thief(mesh.folder(name), tmp_path / name)
+        await change_voter(mesh, "remove", name)
+        _, later_link = await invite_site(mesh)
+        later_node = await invite_node(mesh, f"after-{name}")
+
+        control = control_of(mesh, "hub")
+        assert thief.gets_of_link("ship-1", earlier_link) == {"token", "link key", "vouchers"}
+        assert thief.opens_invite(control, earlier_node)
+        assert not thief.gets_of_link("ship-1", later_link)
+        assert not thief.opens_invite(control, later_node)
+
+    invites = Invites(thief.authority)
+    forged = invites.make(mesh="m", name="spy", roles=(), capabilities=(), url="", expires_ms=2**42)
+    async with mf.Node.open("operator", state_dir=mesh.folder("hub")) as operator:
+        with pytest.raises(GrantDenied):
+            await operator.query(INVITE_PUT, invites.offer(forged.id))
+
+
+@pytest.mark.slow
+async def test_links_from_before_and_after_a_removal_work_at_another_leader_and_after_a_restore(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    harbour = simulated_mesh
+    old, new = [await harbour.add_site(name) for name in ("ship-1", "ship-2")]
+    await harbour.link(old, routes=["office/>"], back=["engine/>"])
+    await harbour.start("hub-2", "hub-3", "hub-4")
+    for name in ("hub-2", "hub-3", "hub-4"):
+        await change_voter(harbour, "add", name)
+    thief = Thief(harbour.folder("hub-2"), tmp_path / "stolen")
+    await harbour.stop("hub-4")
+    await change_voter(harbour, "remove", "hub-2")
+    await harbour.start("hub-4")
+    await harbour.command("leader control --step-down")
+    assert control_of(harbour, "hub-3").leads
+
+    async def join(ship: SimulatedMesh) -> None:
+        path, token = await invite_site(harbour)
+        assert not thief.gets_of_link("ship-1", token)
+        await ship.command(f"link join --token-file {path}")
+
+    rules = (await harbour.command("export")).out
+    await harbour.apply(rules.replace('["ship-1"]', '["ship-*"]'))
+    await new.apply('[links.local]\nsends = ["engine/>"]')
+    await join(new)
+    await new.start("link-1")
+    office = await harbour.start("office")
+    engines = [await ship.start("engine") for ship in (old, new)]
+    got: list[tuple[str | None, object]] = []
+
+    def note(event: mf.Event[object]) -> None:
+        got.append((event.site, event.value))
+
+    office.on(FUEL.at_site("*"))(note)
+    for engine in engines:
+        engine.on(ORDERS.at_site("local"))(note)
+
+    async def exchange(number: int) -> None:
+        await office.publish(ORDERS, f"order {number}")
+        for engine in engines:
+            await engine.publish(FUEL, number)
+        fuel = {("ship-1", number), ("ship-2", number)}
+        await harbour.until(lambda: fuel <= set(got) and got.count(("local", f"order {number}")) == 2, "3m")
+
+    await exchange(1)
+
+    # The voter that was away at the removal has fetched the key, so its backup is complete.
+    backup = tmp_path / "backup"
+    await harbour.command(f"backup {backup} --dir {harbour.folder('hub-4')}")
+    restored = tmp_path / "restored"
+    await harbour.command(f"restore {backup} --dir {restored} --key-file {harbour.root_key} --yes")
+    later = control_of(harbour, "hub").policy_store.tree.store.enrol_keys().values()
+    assert {path.read_bytes() for path in restored.rglob("enrol-*.key")} > set(later)
+
+    for name in ("hub", "hub-3", "hub-4", "link-1"):
+        harbour.kill(name)
+    await harbour.command(f"voter rebuild --dir {harbour.folder('hub')} --key-file {harbour.root_key} --yes")
+    await harbour.start("hub")
+    link = await harbour.start("link-1")
+    await exchange(2)
+
+    # This is how a link from before the removal gets a new key.
+    await harbour.command("link rm ship-1 --yes")
+    await old.command("link rm local --yes")
+    await join(old)
+    await exchange(3)
+    plan = await link.query(LINK_PLAN, AskLinkPlan())
+    cards = {planned.key_id: planned.card for planned in plan.links}
+    assert [thief.is_end("ship-1", cards[site.key_id]) for site in plan.sites] == [False, False]
+    assert len(got) == len(set(got)) + 3
+
+
+def test_one_server_of_a_direct_link_carries_the_sites_of_all_its_keys() -> None:
+    cards = [Card(*[bytes([number]) * 32] * 5) for number in range(3)]
+    doors = [DoorPlan("ships", key_id, "url", "host:1", cards[key_id], None, True) for key_id in range(2)]
+    relayed = DoorPlan("office", 0, "url", "", cards[2], None, True)
+    (served,) = [door.served for door in with_servers([*doors, relayed]).values() if door.served]
+    assert set(served) == {f"{subject_prefix(card)}.>" for card in cards[:2]}
