@@ -51,12 +51,12 @@ class StoredRoutes:
         if not parsed.placeholders:
             return self._state_of_single(address)
         matches = (text for text in self._addresses(parsed.pattern) if pattern_covers(parsed.pattern, text))
-        found = [(record, self._usage(text)) for text in matches if (record := self._catalog.route(text))]
-        if not found:
+        routes = [(record, self._usage(text)) for text in matches if (record := self._catalog.route(text))]
+        if not routes:
             return None
-        usages = [usage for _, usage in found]
+        usages = [usage for _, usage in routes]
         return structs.replace(
-            _state(*max(found, key=lambda match: (match[0].contract != "latest", match[1].newest.seq))),
+            _state(*max(routes, key=lambda match: (match[0].contract != "latest", match[1].newest.seq))),
             events=sum(usage.events for usage in usages),
             size_bytes=sum(usage.size_bytes for usage in usages),
             expired_seq=max(usage.expired_seq for usage in usages),
