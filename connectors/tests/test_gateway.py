@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import Any, ClassVar
@@ -13,11 +11,10 @@ import pytest
 from meshfold.connectors import Reading, Readings, Setup, catalog
 from meshfold.connectors.conformance.bench import Bench, until
 from meshfold.connectors.gateway.plan import Plan, Surroundings
-from meshfold.connectors.gateway.running import Gateway
 from meshfold.core import Event, route
 from meshfold.core.actors import Effects
 from meshfold.core.errors import EffectDenied, WiringError
-from meshfold.mesh import Node
+from running_gateway import running
 
 EXAMPLE = (Path(__file__).parent / "support/mqtt_to_postgres.toml").read_text()
 
@@ -191,28 +188,6 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "line.toml"
 
 
-@contextlib.asynccontextmanager
-async def running(bench: Bench, file: Path) -> AsyncGenerator[tuple[Gateway, list[Node]]]:
-    gateway = Gateway(file, Surroundings(Effects()))
-    nodes: list[Node] = []
-    stops: list[asyncio.Event] = []
-
-    async def run() -> None:
-        while not nodes or gateway.take_wish_for_new_node():
-            stops.append(asyncio.Event())
-            nodes.append(bench.mesh.node("gateway"))
-            async with nodes[-1] as node:
-                await gateway.run(node, stops[-1])
-
-    task = asyncio.ensure_future(run())
-    try:
-        await until(lambda: nodes)
-        yield gateway, nodes
-    finally:
-        stops[-1].set()
-        await task
-
-
 async def more_sums(name: str) -> list[float]:
     values = Memory.lists[name]
     before = len(values)
@@ -246,20 +221,23 @@ async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_no
         await until(lambda: "once" in gateway.plan.network.actors)
         await refuse('"second"', '""', "Memory cannot be made")
         await refuse("width", "with", "did you mean")
-        await refuse('"5s"', '"7s"', 'the saved state of the operator "line/five" is that of other stages')
+        await refuse('"5s"', '"7s"', 'line/five does not fit: `width` has changed from "5s" to "7s"')
         assert (len(nodes), Counter.opened) == (1, [0])
 
         await refuse('sums", schema = "float"', 'sums", schema = "str"', "is not applied")
         change('sums", schema = "float"', 'sums", schema = "float", keep = "30d"')
         await until(lambda: gateway.plan.routes["sums"].keep == "30d")
         await more_sums("second")
-        sums = await more_sums("second")
-    assert sums == [sum(range(5 * place + 1, 5 * place + 6)) for place in range(len(sums))]
+        await more_sums("second")
 
+    # The version that was accepted last needs a node without the new route.
     change('"5s"', '"7s"')
-    with pytest.raises(WiringError, match="under a new name"):
-        async with running(bench, file):
-            pass
+    change('"30d"', '"40d"')
+    async with running(bench, file) as (gateway, nodes):
+        await until(lambda: "`width` has changed" in "".join(nodes[-1].graph.problems.lines()))
+        sums = await more_sums("second")
+        assert (len(nodes), gateway.plan.routes["sums"].keep) == (2, "30d")
+    assert sums == [sum(range(5 * place + 1, 5 * place + 6)) for place in range(len(sums))]
 
 
 @pytest.mark.slow
@@ -281,7 +259,9 @@ async def test_a_join_of_routes_of_another_node_continues_after_a_restart(bench:
             await bench.hub.publish(route("hub/line/b", int, keep="7d"), number, key="k")
             await until(lambda number=number: len(Memory.lists["first"]) >= number)  # type: ignore[misc] # a default
     assert list(Memory.lists["first"].values()) == [{"left": 1.5, "right": 1}, {"left": 1.5, "right": 2}]
-    file.write_text(file.read_text().replace('"1h"', '"2h"'))
+    # The saved version of another file is not started in its place.
+    other = file.with_name("other.toml")
+    other.write_text(file.read_text().replace('"1h"', '"2h"'))
     with pytest.raises(WiringError, match="line/both"):
-        async with running(bench, file):
+        async with running(bench, other):
             pass

@@ -12,6 +12,7 @@ import httpx
 import pytest
 from meshfold.connectors.conformance import ServerProcess
 from meshfold.connectors.conformance.bench import until
+from meshfold.core.errors import WiringError
 from meshfold.mesh import LocalMesh
 from meshfold.ops.cli.app import app
 from meshfold.ops.deploy.systemd import node_unit
@@ -34,6 +35,27 @@ def test_check_lists_what_the_new_gateway_needs_and_its_unit_may_write_that(tmp_
     assert "mean" in command("network", "show", file)
     unit = node_unit("line", "line", Path("/var/lib/line"), [f"--config={tmp_path}/line/meshfold.toml"], None)
     assert f'ReadWritePaths="/var/lib/line" "-{tmp_path}/line/pages"\n' in unit.text
+
+
+@pytest.mark.slow
+def test_run_starts_the_accepted_version_of_a_file_that_is_no_longer_recognisable(
+    mesh: LocalMesh, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = tmp_path / "line.toml"
+    good = (
+        'format = "meshfold-network/1"\nname = "line"\nroutes.a = { address = "hub/line/a", schema = "int" }'
+    )
+    run = ("network", "run", file, "--node", "gateway", "--dir", mesh.state_dir, "--for", "100ms")
+    file.write_text(good[:-1])
+    with pytest.raises(WiringError, match=r"line\.toml"):
+        command(*run)
+    with mesh.node("hub"):
+        file.write_text(good)
+        command(*run)
+        for damaged in (good[:-1], ""):
+            caplog.clear()
+            file.write_text(damaged)
+            assert "is not applied" in command(*run) + caplog.text
 
 
 @pytest.mark.peers

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from meshfold.connectors.gateway.saved_version import SavedVersion
 from meshfold.consensus import Fence, Token
 from meshfold.core import Graph, History, Schema, route
 from meshfold.core.actors import Actor, In, Network, Out, Tick
@@ -114,6 +115,12 @@ def fence(folder: Path) -> list[Callable[[], object]]:
     return [lambda: Fence(folder / "fence").admit(Token("line", 2))]
 
 
+def gateway_file(folder: Path) -> list[Callable[[], object]]:
+    saved = SavedVersion(folder, Path("gateway.toml"))
+    saved.save(b"first", {Path("tags.csv"): b"key"})
+    return [saved.load, lambda: saved.save(b"second", {})]
+
+
 def packs_folder(folder: Path) -> list[Callable[[], object]]:
     Packs(folder / "packs").load(build_pack(network_source(folder / "source"), folder), unsigned=True)
     return [lambda: Packs(folder / "packs")]
@@ -172,6 +179,7 @@ WRITERS: dict[Format, Writer] = {
         lambda store: KeptWrites(store, "line").load(Graph(), {}),
     ),
     Format.NETWORK_STORE: in_keyspace(run_network, run_network),
+    Format.GATEWAY_FILE: gateway_file,
 }
 
 

@@ -52,6 +52,8 @@ class Format(Enum):
     CHECKPOINT = ("checkpoint", 1)
     GUARDED_WRITE = ("guarded write", 1)
     NETWORK_STORE = ("store of a network", 1)
+    #: the last version that a gateway has accepted, with the files that it names
+    GATEWAY_FILE = ("saved gateway file", 1)
 
     @property
     def title(self) -> str:

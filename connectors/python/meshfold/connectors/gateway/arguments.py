@@ -18,6 +18,7 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from meshfold.connectors.allowed_path import AllowedPath
 from meshfold.connectors.endpoint import Reach
+from meshfold.connectors.gateway.named_files import NamedFiles
 from meshfold.connectors.tls import Tls
 from meshfold.core.actors import Effects
 from meshfold.core.actors.files.syntax import convert
@@ -32,14 +33,18 @@ class Arguments:
 
     :param folder: that of the file. Relative paths begin there, and what is in it may be read
     :param require: called for all else that a setting needs, before anything is read
+    :param named: notes the files that connectors read, such as their tags
     """
 
-    def __init__(self, folder: Path, effects: Effects, require: Callable[[Reach], None]) -> None:
+    def __init__(
+        self, folder: Path, effects: Effects, require: Callable[[Reach], None], named: NamedFiles
+    ) -> None:
         self._folder = folder
         self._effects = effects
         self._require = require
-        #: the files that the last connector has read, such as its tags
-        self.files: list[AllowedPath] = []
+        self._named = named
+        #: the files that the last connector has named
+        self.files: list[Path] = []
 
     def make(self, kind: Any, config: Mapping[str, Any]) -> Any:
         """Return a connector.
@@ -70,6 +75,9 @@ class Arguments:
             )
         for effect, target in connector.reaches:
             self._require(Reach(effect, target))
+            if effect == "files":
+                # The connector works on it, so a copy cannot take its place.
+                self._named.contents.pop(Path(target), None)
         return connector
 
     def _value(self, name: str, hint: Any, given: object) -> object:
@@ -86,8 +94,9 @@ class Arguments:
             return Tls(**{key: self._path(text, may_be_secret=True) for key, text in files.items()})
         if Path in members and isinstance(given, str):
             allowed = self._path(given, may_be_secret=False)
-            self.files.append(allowed)
-            return allowed if AllowedPath in members else allowed.path
+            self.files.append(allowed.path)
+            source = self._named.note(allowed)
+            return source if AllowedPath in members else source.path
         plain = [member for member in members if member not in (Path, AllowedPath, timedelta)]
         return convert(given, functools.reduce(operator.or_, plain or [str]), where)
 

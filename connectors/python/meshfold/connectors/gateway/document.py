@@ -12,10 +12,18 @@ from meshfold.core.actors.files.syntax import convert, parse, read_file, syntax_
 from meshfold.core.actors.names import unknown
 from meshfold.core.actors.ports import schema_of
 from meshfold.core.actors.spec import NetworkSpec
-from meshfold.core.errors import WiringError
+from meshfold.core.errors import MeshfoldError, WiringError
 from meshfold.mesh.connecting.side_routes import Quality, RefusedRecord
 
-__all__ = ("GatewayDocument", "RouteEntry", "SinkEntry", "SourceEntry", "is_gateway", "read_document")
+__all__ = (
+    "GatewayDocument",
+    "RouteEntry",
+    "SinkEntry",
+    "SourceEntry",
+    "is_gateway",
+    "may_be_gateway",
+    "read_document",
+)
 
 T = TypeVar("T")
 
@@ -110,6 +118,15 @@ class GatewayDocument(msgspec.Struct, frozen=True):
 def is_gateway(file: Path) -> bool:
     """Return whether a network file has routes, sources or sinks. Raises `WiringError` if it cannot be read."""
     return not parse(read_file(file), syntax_of(file), str(file)).keys().isdisjoint(GATEWAY_KEYS)
+
+
+def may_be_gateway(file: Path) -> bool:
+    """Return whether a file is a gateway, or is so damaged that it may have been one."""
+    try:
+        read_document(read_file(file), file)
+        return is_gateway(file)
+    except MeshfoldError:
+        return True
 
 
 def read_document(data: bytes, file: Path) -> GatewayDocument:

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from meshfold.connectors.allowed_path import AllowedPath
 from meshfold.connectors.catalog import Kind, extra_of, find_class
 from meshfold.connectors.endpoint import Reach
 from meshfold.connectors.gateway.arguments import Arguments
 from meshfold.connectors.gateway.document import SinkEntry, SourceEntry, read_document
+from meshfold.connectors.gateway.named_files import NamedFiles
 from meshfold.core import Graph, Route, WriteBinding
 from meshfold.core.actors import Effects, Network
 from meshfold.core.actors.files.loader import Loader, PackSource
@@ -26,7 +25,7 @@ from meshfold.mesh.connecting.options import SinkOptions, SourceOptions, electio
 from meshfold.mesh.connecting.side_routes import quality_route, refused_route
 from msgspec import structs
 
-__all__ = ("Plan", "Planned", "Surroundings", "digest_of")
+__all__ = ("Plan", "Planned", "Surroundings")
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,36 +52,39 @@ class Planned(NamedTuple):
     identity: object
 
 
-def digest_of(path: Path) -> bytes:
-    """Return what changes with the content of a file. It is empty for a folder, or a file that cannot be read."""
-    try:
-        return hashlib.sha256(AllowedPath(path).read()).digest()
-    except OSError:
-        return b""
-
-
 class Plan:
     """One version of a file. It can be run only if it has no `errors`.
 
+    :param copies: for a saved version, the copy to read in place of each file that it names
     :raises WiringError: if the content is not that of a network file
     """
 
     def __init__(
-        self, file: Path, data: bytes, surroundings: Surroundings, *, with_sinks: bool = True
+        self,
+        file: Path,
+        data: bytes,
+        surroundings: Surroundings,
+        *,
+        with_sinks: bool = True,
+        copies: Mapping[Path, Path] | None = None,
     ) -> None:
         self.file = file
+        self.data = data
         self._surroundings = surroundings
         document = self.document = read_document(data, file)
         self.errors: list[MeshfoldError] = []
         self.needs: dict[Reach, None] = {}
-        #: the file and those that its connectors have read
-        self.digests = {file: hashlib.sha256(data).digest()}
+        #: the files that its connectors have read, and those that its actors have read so far
+        self.connector_files = NamedFiles(copies or {})
+        self.actor_files = NamedFiles(copies or {})
         self.routes: dict[str, Route[Any]] = {}
         self.connectors: dict[str, Planned] = {}
         self._sources: list[SourceOptions] = []
         #: the connections from or to a route
         self.links: list[ConnectionSpec] = []
-        self._arguments = Arguments(file.absolute().parent, surroundings.effects, self._require)
+        self._arguments = Arguments(
+            file.absolute().parent, surroundings.effects, self._require, self.connector_files
+        )
         for name, entry in document.routes.items():
             with self._at(f"routes.{name:.100}"):
                 self._add_route(name, entry.route())
@@ -134,11 +136,8 @@ class Plan:
             raise WiringError("a source has this name", item=name)
         kind: Kind = "source" if isinstance(entry, SourceEntry) else "sink"
         route = self._route(entry.into if isinstance(entry, SourceEntry) else entry.of)
-        try:
-            connector = self._arguments.make(find_class(kind, entry.use), entry.config)
-        finally:
-            digests = {named.path: digest_of(named.path) for named in self._arguments.files}
-            self.digests |= digests
+        connector = self._arguments.make(find_class(kind, entry.use), entry.config)
+        digests = {path: self.connector_files.digests[path] for path in self._arguments.files}
         options = {
             option: given
             for option, given in structs.asdict(entry).items()
@@ -208,7 +207,7 @@ class Plan:
         :param errors: gets what is wrong. None: the first error is raised
         """
         surroundings = self._surroundings
-        effects = surroundings.effects
+        effects = self.actor_files.noting(surroundings.effects)
         net = Network(graph, self.network.name, effects=effects, placement=placement)
         loader = Loader(
             lambda name: Network(Graph(), name, effects=effects),
@@ -240,6 +239,11 @@ class Plan:
         ):
             raise WiringError(f"{end} is not one of the {side}", fix="connect outputs to inputs", item=end)
         return route
+
+    @property
+    def contents(self) -> dict[Path, bytes]:
+        """The files to save with it."""
+        return self.connector_files.contents | self.actor_files.contents
 
     @property
     def written(self) -> dict[str, Route[Any]]:

@@ -4,7 +4,9 @@ A change is checked as a whole before anything is touched. Connectors that have 
 exchanged, the sources and readers pause, and the new actors get the states of the old ones. A graph keeps the schema of each route
 for good, so a change of one needs a new node, in the same process.
 
-Invariant: if a version cannot run, the one before it runs on, and that is a problem until the file changes again.
+Invariant: if a version cannot run, the one before it runs on, and that is a problem until the file changes again. That holds across
+a restart, because each version that runs is saved in the node's folder. A start tries the present file first, so that events which
+have waited meanwhile do not go through a version that was replaced.
 """
 
 from __future__ import annotations
@@ -15,13 +17,16 @@ from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from meshfold.connectors.gateway.plan import Plan, Planned, Surroundings, digest_of
+from meshfold.connectors.gateway.named_files import digest_of
+from meshfold.connectors.gateway.plan import Plan, Planned, Surroundings
+from meshfold.connectors.gateway.saved_version import SavedVersion, Version
 from meshfold.core import FlowPolicy, Graph
 from meshfold.core.actors.files.syntax import read_file
 from meshfold.core.actors.spec import Crossing, Note
 from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError, SchemaMismatch, TransportTimeout, WiringError
 from meshfold.core.logs import get_logger
+from meshfold.core.model.problems import Problems
 from meshfold.mesh import Bridge, Node
 
 __all__ = ("Gateway",)
@@ -79,6 +84,21 @@ class _Installation:
         self._actors = contextlib.AsyncExitStack()
         self._connectors: dict[str, tuple[Planned, Bridge]] = {}
 
+    async def start(self, plan: Plan) -> None:
+        """Start a plan. After an error, none of its actors and connectors runs."""
+        try:
+            await self.share(plan)
+            await self.start_actors(plan)
+            self.start_connectors(plan)
+        except MeshfoldError:
+            await self.stop()
+            raise
+
+    async def stop(self) -> None:
+        """Close the connectors, and stop the actors."""
+        await self.stop_connectors({})
+        await self.stop_actors()
+
     async def share(self, plan: Plan) -> None:
         """Share the routes that the plan publishes on. Raises if the node may not, or the voters refuse a schema."""
         shares = [
@@ -134,25 +154,30 @@ class _Installation:
     async def change(self, before: Plan, after: Plan) -> None:
         """Go from one plan to another. After an error, the first one runs again."""
         await self.share(after)
-        await self._exchange_actors(before, after)
+        has_new_files = await asyncio.to_thread(before.actor_files.have_changed)
+        has_new_actors = has_new_files or _actors_of(before) != _actors_of(after)
+        if has_new_actors:
+            await self._exchange_actors(before, after)
         try:
             await self.stop_connectors(after.connectors)
             self.start_connectors(after)
         except MeshfoldError:
             await self.stop_connectors(before.connectors)
-            await self._exchange_actors(after, before)
+            if has_new_actors:
+                await self._exchange_actors(after, before)
             self.start_connectors(before)
             raise
+        if not has_new_actors:
+            after.actor_files = before.actor_files
 
     async def _exchange_actors(self, before: Plan, after: Plan) -> None:
-        if _actors_of(before) != _actors_of(after):
-            async with self._node.network_host.pausing_sources():
-                await self.stop_actors()
-                try:
-                    await self.start_actors(after)
-                except MeshfoldError:
-                    await self.start_actors(before)
-                    raise
+        async with self._node.network_host.pausing_sources():
+            await self.stop_actors()
+            try:
+                await self.start_actors(after)
+            except MeshfoldError:
+                await self.start_actors(before)
+                raise
 
 
 async def _close(bridge: Bridge) -> None:
@@ -164,29 +189,75 @@ def _actors_of(plan: Plan) -> object:
 
 
 class Gateway:
-    """A file that runs. Call `run` with a new node for as long as `take_wish_for_new_node` returns true afterwards.
+    """A file that runs. Call `run` with a new node for as long as `take_wish_for_new_node` returns true afterwards."""
 
-    :raises MeshfoldError: the first error of the file
-    """
+    #: the version that runs, once `run` has chosen one
+    plan: Plan
 
     def __init__(self, file: Path, surroundings: Surroundings) -> None:
         self._file = file
         self._surroundings = surroundings
-        self._seen: dict[Path, bytes] = {}
-        self.plan = self._load()
+        #: the digest and the plan of the file as it was last read. The plan may have errors
+        self._digest = b""
+        self._present: Plan | None = None
+        self._saved: SavedVersion | None = None
         #: the plan that has run before a change which needs a new node, until that change runs
         self._fallback: Plan | None = None
         #: why the file is not what runs
-        self._refusal = ""
+        self.refusal: MeshfoldError | None = None
+        #: a new name of the network that was refused. The next start must refuse it, too
+        self._refused_name = ""
         self._wants_new_node = False
+        try:
+            self.plan = self._load()
+        except MeshfoldError as error:
+            self.refusal = error
 
     def _load(self) -> Plan:
-        self._seen = {self._file: digest_of(self._file)}
-        plan = Plan(self._file, read_file(self._file), self._surroundings)
-        self._seen = plan.digests
+        self._digest = digest_of(self._file)
+        self._present = None
+        plan = self._present = Plan(self._file, read_file(self._file), self._surroundings)
         if plan.errors:
             raise plan.errors[0]
         return plan
+
+    def choose_version(self, node_folder: Path) -> None:
+        """Choose between the file and the version that is saved in the folder of the node. `run` does that if nobody has.
+
+        :raises MeshfoldError: the first error of the file, if there is no saved version that may run
+        """
+        if self._saved is not None:
+            return
+        saved = SavedVersion(node_folder, self._file)
+        version = _version_in(saved)
+        is_renamed = (
+            self.refusal is None and version is not None and version.refused_name == self.plan.network.name
+        )
+        plan = self._plan_of(version) if is_renamed or self.refusal is not None else None
+        if plan is not None and version is not None:
+            self._refuse(self.refusal or _renamed(plan, self.plan))
+            self.plan = plan
+            self._refused_name = version.refused_name
+        elif self.refusal is not None:
+            raise self.refusal
+        self._saved = saved
+
+    def _plan_of(self, version: Version | None) -> Plan | None:
+        """Return the plan of a saved version, unless it has an error, as when the operator no longer allows what it needs."""
+        if version is None:
+            return None
+        try:
+            plan = Plan(self._file, version.data, self._surroundings, copies=version.copies)
+            if plan.errors:
+                raise plan.errors[0]
+        except MeshfoldError as error:
+            _log.error("the saved version of %s cannot run either: %s", self._file, error)
+            return None
+        return plan
+
+    def _refuse(self, error: MeshfoldError) -> None:
+        self.refusal = error
+        _log.error("the change of %s is not applied: %s", self._file, error)
 
     def take_wish_for_new_node(self) -> bool:
         """Return whether the last `run` has ended only to get a new node, and forget that."""
@@ -197,62 +268,102 @@ class Gateway:
     async def run(self, node: Node, stop: asyncio.Event) -> None:
         """Run on a node that has nothing else, until `stop` is set. It sets that itself if it wants a new node.
 
-        :raises MeshfoldError: if the first version cannot start, as when a saved state does not fit its actor
+        :raises MeshfoldError: if the file cannot start, and no version that the gateway has accepted before can
         """
+        await asyncio.to_thread(self.choose_version, node.network_host.folder)
         installation = _Installation(node)
-        for pack in getattr(self._surroundings.packs, "used_unsigned", ()):
-            node.admin.note_unsigned_pack(pack)
         try:
-            if await self._start(installation):
+            has_started = await self._start(installation)
+            for pack in getattr(self._surroundings.packs, "used_unsigned", ()):
+                node.admin.note_unsigned_pack(pack)
+            if has_started:
                 await self._follow(node, installation, stop)
         finally:
-            await installation.stop_connectors({})
-            await installation.stop_actors()
+            await installation.stop()
         self._wants_new_node = not stop.is_set()
         stop.set()
 
     async def _start(self, installation: _Installation) -> bool:
-        """Return False if the earlier plan has to run again."""
+        """Start the plan, or else the one before it. Return False if that needs a new node."""
         fallback = self._fallback
         self._fallback = None
+        failed = self.plan
         try:
-            await installation.share(self.plan)
-            await installation.start_actors(self.plan)
-            installation.start_connectors(self.plan)
+            await installation.start(failed)
         except MeshfoldError as error:
+            if fallback is None and self.refusal is None:
+                fallback = await asyncio.to_thread(self._earlier_than, failed)
             if fallback is None:
                 raise
             self.plan = fallback
-            self._refusal = str(error)
+            self._refuse(error)
+        else:
+            return True
+        if _changes_a_route(failed, fallback):
+            return False
+        try:
+            await installation.start(fallback)
+        except SchemaMismatch:
             return False
         return True
 
+    def _earlier_than(self, plan: Plan) -> Plan | None:
+        """Return the plan of the saved version, if that is another one."""
+        assert self._saved is not None
+        version = _version_in(self._saved)
+        if version is not None and version.data == plan.data:
+            named = plan.connector_files.digests | plan.actor_files.digests
+            if all(named.get(path) == digest_of(copy) for path, copy in version.copies.items()):
+                return None
+        return self._plan_of(version)
+
+    def _seen(self) -> dict[Path, bytes]:
+        """Return the digests of the file and of those that it names, as they were last read."""
+        plan = self._present
+        named = {} if plan is None else plan.connector_files.digests | plan.actor_files.digests
+        return named | {self._file: self._digest}
+
     async def _follow(self, node: Node, installation: _Installation, stop: asyncio.Event) -> None:
         """Return at the stop, or when a change needs a new node."""
-        last = self._seen
+        problems = node.graph.problems
+        last = self._seen()
+        saved = None
         while self._fallback is None:
-            if self._refusal:
-                text = f"the change of {self._file.name} is not applied, and the version before it runs"
-                node.graph.problems.report("gateway file", f"{text}: {self._refusal}")
+            if saved != (self.plan, self._refused_name) and await self._save(problems):
+                saved = self.plan, self._refused_name
+            if self.refusal is None:
+                problems.clear("gateway file")
             else:
-                node.graph.problems.clear("gateway file")
+                text = f"the change of {self._file.name} is not applied, and the version before it runs"
+                problems.report("gateway file", f"{text}: {self.refusal}")
             if await wait_for_event(stop, LOOK_S):
                 return
-            present = await asyncio.to_thread(lambda: {path: digest_of(path) for path in self._seen})
-            if present == last != self._seen:
+            seen = self._seen()
+            present = await asyncio.to_thread(_digests_of, list(seen))
+            if present == last != seen:
                 try:
                     await self._apply(installation, await asyncio.to_thread(self._load))
                 except MeshfoldError as error:
-                    self._refusal = str(error)
-                    _log.error("the change of %s is not applied: %s", self._file, error)
+                    self._refuse(error)
             last = present
+
+    async def _save(self, problems: Problems) -> bool:
+        """Save the version that runs. A failure is a problem, and does not stop it."""
+        assert self._saved is not None
+        try:
+            await asyncio.to_thread(self._saved.save, self.plan.data, self.plan.contents, self._refused_name)
+        except (OSError, MeshfoldError) as error:
+            text = f"{self._file.name} runs, but cannot be saved for the next start: {error}"
+            problems.report("saved gateway file", text, fix="check the node's folder; it is retried")
+            return False
+        problems.clear("saved gateway file")
+        return True
 
     async def _apply(self, installation: _Installation, plan: Plan) -> None:
         before = self.plan
         if plan.network.name != before.network.name:
-            raise WiringError(
-                "the states of the actors are saved under the name of the network", fix="keep it", item="name"
-            )
+            self._refused_name = plan.network.name
+            raise _renamed(before, plan)
         try:
             if _changes_a_route(before, plan):
                 self._fallback = before
@@ -261,8 +372,30 @@ class Gateway:
         except SchemaMismatch:
             self._fallback = before
         self.plan = plan
-        self._refusal = ""
+        self.refusal = None
+        self._refused_name = ""
         _log.info("the change of %s is applied", self._file)
+
+
+def _version_in(saved: SavedVersion) -> Version | None:
+    try:
+        return saved.load()
+    except MeshfoldError as error:
+        _log.error("%s", error)
+        return None
+
+
+def _digests_of(paths: list[Path]) -> dict[Path, bytes]:
+    return {path: digest_of(path) for path in paths}
+
+
+def _renamed(before: Plan, after: Plan) -> WiringError:
+    return WiringError(
+        f'the states of the actors are saved under the `name` of the network, which has changed from "{before.network.name}"'
+        f' to "{after.network.name}"',
+        fix="undo the change. To begin empty under a new name, stop the gateway before you change it",
+        item="name",
+    )
 
 
 def _changes_a_route(before: Plan, after: Plan) -> bool:

@@ -108,6 +108,9 @@ class Actor:
     optional_inputs: tuple[str, ...] = ()
     #: Taints that all its results get, such as DET_EXTERNAL_LOOKUP.
     taints: tuple[str, ...] = ()
+    #: The fields of `Config` that its state depends on. A state that a node or a checkpoint has saved with another value of one
+    #: is refused. All other fields may change, and the state is kept.
+    state_settings: tuple[str, ...] = ()
     #: What the network may do outside the graph. None: nothing.
     effects: Effects | None = None
     #: Its routes. Set before `start`.
@@ -166,6 +169,10 @@ class Actor:
     def check_effects(self) -> None:
         """Raise `EffectDenied` if `config` needs what `effects` does not allow. Called before anything is installed."""
 
+    def state_fits(self, setting: str, saved: Any, present: Any) -> bool:
+        """Return whether a state stays right although one of `state_settings` has changed. Both values are plain data."""
+        return bool(saved == present)
+
     def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
         """Return the ports by name: those of the class. Override it if they depend on `config`, which is set by now."""
         return {**ports_of(type(self), In), **ports_of(type(self), Out)}
@@ -210,6 +217,8 @@ class NativeActor(Actor, ABC):
 
     #: Whether its results start turns of their own.
     cuts_cycles: bool = False
+    #: Whether it has a state apart from the events that wait in it.
+    remembers: bool = True
 
     @abstractmethod
     def native(self) -> Native:

@@ -91,6 +91,14 @@ class Effects:
         """
         return open_to_read(self.check_path(path))
 
+    def read_config(self, path: str | os.PathLike[str]) -> bytes:
+        """Return the content of a file that is a part of an actor's settings. Raises as `open_file`.
+
+        A gateway restarts its actors when such a file changes, and saves it with the version of its own file that it has accepted.
+        """
+        with self.open_file(path) as file:
+            return file.read()
+
     def open_folder(self, path: str | os.PathLike[str], *, make: bool = False) -> Folder:
         """Return the handle of a folder, which reaches only the files in it. Close it after use.
 

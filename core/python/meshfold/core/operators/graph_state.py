@@ -14,9 +14,16 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 from meshfold._native import OperatorInfo, checkpoint_rows, notes, operators
-from meshfold.core.errors import WiringError
+from meshfold.core.errors import MeshfoldError, WiringError
+from meshfold.core.operators.actor_shape import ActorShape
 from meshfold.core.operators.layers import as_layer, layers_in
-from meshfold.core.operators.operator import Installed, folds_of, restore_operator, saved_routes_of
+from meshfold.core.operators.operator import (
+    Background,
+    Installed,
+    folds_of,
+    restore_operator,
+    saved_routes_of,
+)
 from meshfold.core.operators.stage_shapes import realigned, shapes_of
 
 if TYPE_CHECKING:
@@ -36,6 +43,7 @@ __all__ = (
 #: The state of each operator, by its name.
 GraphState = dict[str, bytes]
 _PARTS: Final = msgspec.msgpack.Decoder(list[memoryview])
+_SHAPES: Final = msgspec.msgpack.Decoder(list[str] | ActorShape)
 
 
 def capture_state(graph: GraphBase, meanwhile: Callable[[], object] = int) -> GraphState:
@@ -50,7 +58,7 @@ def capture_state(graph: GraphBase, meanwhile: Callable[[], object] = int) -> Gr
     def functions(number: int) -> list[bytes]:
         once()
         folds = [fold.save() for fold in folds_of(graph, number)]
-        return [*folds, *wiring_of(graph, number, installed().get(number))]
+        return [*folds, *wiring_of(graph, number, installed().get(number), is_final=True)]
 
     rows = checkpoint_rows(graph, functions, set())
     once()
@@ -58,9 +66,16 @@ def capture_state(graph: GraphBase, meanwhile: Callable[[], object] = int) -> Gr
     return {name: whole_layer(parts[:-2], parts[-2:]) for name, (_, _, parts) in named if any(parts[:-2])}
 
 
-def wiring_of(graph: GraphBase, number: int, note: object) -> list[bytes]:
-    """Return what a state must record of its operator: its routes with their schemas, and the shapes of its stages."""
-    return [saved_routes_of(graph, note), msgspec.msgpack.encode(_shapes(note, len(folds_of(graph, number))))]
+def wiring_of(graph: GraphBase, number: int, note: object, *, is_final: bool = False) -> list[bytes]:
+    """Return what a state must record of its operator: its routes with their schemas, and its shape.
+
+    :param is_final: no layers will be appended to the state
+    """
+    actor = _actor_of(note)
+    shape = (
+        _shapes(note, len(folds_of(graph, number))) if actor is None else actor.state_shape(is_final=is_final)
+    )
+    return [saved_routes_of(graph, note), msgspec.msgpack.encode(shape)]
 
 
 def whole_layer(parts: list[bytes], wiring: list[bytes]) -> bytes:
@@ -69,7 +84,7 @@ def whole_layer(parts: list[bytes], wiring: list[bytes]) -> bytes:
 
 
 def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
-    """Give the operators their state. Return the names in the state that are not installed.
+    """Give the operators their state. Return the names in the state that are not installed, except those of empty actors.
 
     :raises WiringError: if a part does not fit the operator with its name; the operators before it are restored
     :raises SchemaMismatch, DecodeError: if its values cannot be converted to the present schemas
@@ -78,7 +93,7 @@ def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
     for name, data in state.items():
         if name in installed:
             restore_layers(graph, name, installed[name].id, data)
-    return [name for name in state if name not in installed]
+    return [name for name, data in state.items() if name not in installed and not _is_empty(data)]
 
 
 def restore_layers(graph: GraphBase, name: str, number: int, state: bytes) -> bool:
@@ -87,14 +102,41 @@ def restore_layers(graph: GraphBase, name: str, number: int, state: bytes) -> bo
         first, *later = (_PARTS.decode(layer) for layer in layers_in(state))
         *whole, routes, saved_shapes = first
         parts = [b"".join(layers) for layers in zip(whole, *later, strict=True)]
-        shapes = msgspec.msgpack.decode(saved_shapes, type=list[str])
+        shapes = _SHAPES.decode(saved_shapes)
     except (ValueError, msgspec.MsgspecError) as error:
         raise WiringError(f"the saved state of {name} cannot be read: {error}", item=name) from None
     note = notes(graph).get(number)
-    if present := _shapes(note, len(folds_of(graph, number))):
-        parts = realigned(name, parts, shapes, present)
-    restore_operator(graph, number, [*parts, bytes(routes)])
+    actor = _actor_of(note)
+    try:
+        if isinstance(shapes, ActorShape) and actor is not None:
+            actor.check_state(name, shapes)
+        elif isinstance(shapes, ActorShape) or actor is not None:
+            raise WiringError(
+                f"the saved state of {name} is that of {'a pipeline' if actor else 'an actor'}",
+                fix="install it as before, or under a new name, with which it begins empty",
+                item=name,
+            )
+        elif present := _shapes(note, len(folds_of(graph, number))):
+            parts = realigned(name, parts, shapes, present)
+        restore_operator(graph, number, [*parts, bytes(routes)])
+    except MeshfoldError:
+        if isinstance(shapes, ActorShape) and shapes.is_empty:
+            return False
+        raise
     return [routes, saved_shapes] == wiring_of(graph, number, note)
+
+
+def _is_empty(state: bytes) -> bool:
+    """Return whether a state is that of an actor which had nothing to lose."""
+    try:
+        shapes = _SHAPES.decode(_PARTS.decode(layers_in(state)[0])[-1])
+    except (ValueError, IndexError, msgspec.MsgspecError):
+        return False
+    return isinstance(shapes, ActorShape) and shapes.is_empty
+
+
+def _actor_of(note: object) -> Background | None:
+    return note.reader if isinstance(note, Installed) and isinstance(note.reader, Background) else None
 
 
 def named_operators(graph: GraphBase) -> dict[str, OperatorInfo]:

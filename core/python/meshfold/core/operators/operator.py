@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from meshfold._native import GraphBase
     from meshfold.core.kernel.queue_note import QueueNote
     from meshfold.core.model.route import Route
+    from meshfold.core.operators.actor_shape import ActorShape
 
 __all__ = (
     "Background",
@@ -53,6 +55,17 @@ class Background(Closing):
     name: str
     #: of its operator
     number: int
+
+    @abstractmethod
+    def state_shape(self, *, is_final: bool) -> ActorShape:
+        """Describe the present state. Call it between two turns.
+
+        :param is_final: no layers will be appended to the saved state, so one that is empty now stays empty
+        """
+
+    @abstractmethod
+    def check_state(self, name: str, saved: ActorShape) -> None:
+        """Raise `WiringError` unless it can continue with a state of this shape."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,6 +2,8 @@
 
 A `map` or `filter` has no state, and does not decide where state is kept. So these may be added, removed and changed, whether they are
 expressions or functions. Limits may change, too. Every other stage must stay as it is. What a function does cannot be compared.
+
+An actor is not compared by its stages. It describes its state with an `ActorShape`, and checks a saved one itself.
 """
 
 from __future__ import annotations

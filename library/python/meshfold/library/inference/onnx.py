@@ -6,7 +6,7 @@ import functools
 import re
 import threading
 from collections.abc import Mapping, Sequence
-from typing import Any, BinaryIO, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 import numpy
 from meshfold.core import Event, Schema
@@ -106,10 +106,10 @@ class Onnx(Actor):
     def always_emits(self) -> Sequence[str]:
         return list(self._layouts[1])
 
-    def _open(self) -> BinaryIO:
+    def _read(self) -> bytes:
         config = self.config
         if config.hub is None:
-            return effects_of(self).open_file(config.file)
+            return effects_of(self).read_config(config.file)
         from huggingface_hub import constants, hf_hub_download
 
         effects_of(self).check_url(constants.ENDPOINT)
@@ -121,12 +121,11 @@ class Onnx(Actor):
             raise ValueError("file and revision must be names within the repository")
         # The operator's own token is not for whoever has written the network.
         cached = hf_hub_download(config.hub, config.file, revision=config.revision, token=False)
-        return Effects(files=[cached]).open_file(cached)
+        return Effects(files=[cached]).read_config(cached)
 
     def _load_file(self) -> Model:
         try:
-            with self._open() as file:
-                return Model(file.read(), self.config.providers, self.config.threads)
+            return Model(self._read(), self.config.providers, self.config.threads)
         except MeshfoldError:
             raise
         except Exception as error:

@@ -76,8 +76,7 @@ class OpenApi(Actor):
         path = self.config.document
         try:
             decode = msgspec.json.decode if path.endswith(".json") else msgspec.yaml.decode
-            with effects_of(self).open_file(path) as file:
-                return Operation(decode(file.read()), self.config.operation)
+            return Operation(decode(effects_of(self).read_config(path)), self.config.operation)
         except (OSError, LookupError, TypeError, ValueError, AttributeError, msgspec.MsgspecError) as error:
             raise WiringError(
                 f"{path} cannot be used: {error!s:.400}",

@@ -39,6 +39,8 @@ class NetworkHost:
     ) -> None:
         #: the event loop of the node, in which `attach` and `detach` must run
         self.loop = scope.loop
+        #: the folder of the node's own files
+        self.folder = me.store.restart_state.folder
         self._me = me
         self._trust = trust
         self._scope = scope

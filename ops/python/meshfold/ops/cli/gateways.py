@@ -17,13 +17,22 @@ from meshfold.connectors.gateway.running import Gateway
 from meshfold.core import Graph
 from meshfold.core.actors import Effects, Network
 from meshfold.core.actors.files.syntax import read_file
+from meshfold.core.errors import ConfigError
 from meshfold.core.logs import printable
 from meshfold.mesh import Node
 from meshfold.mesh.member.config.settings import load_allow_settings
 from meshfold.ops.cli.network_files import actors_of, findings_of
 from meshfold.ops.packs import Packs
 
-__all__ = ("actors_in", "checked_plan", "probe_lines", "review_gateway", "serve_gateway", "surroundings_of")
+__all__ = (
+    "actors_in",
+    "checked_plan",
+    "open_gateway",
+    "probe_lines",
+    "review_gateway",
+    "serve_gateway",
+    "surroundings_of",
+)
 
 
 def surroundings_of(
@@ -73,6 +82,22 @@ def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -
         **findings,
         "needs": {"allow": allow, "extras": plan.extras, "rules": plan.rules},
     }
+
+
+def open_gateway(file: Path, surroundings: Surroundings, find_folder: Callable[[], Path]) -> Gateway:
+    """Return a gateway that has a version to run, so that a mistake is found before its node joins or connects.
+
+    :param find_folder: returns the folder of the node. It is called only if the file has an error
+    :raises MeshfoldError: the first error of the file, unless that folder has a saved version that may run
+    """
+    gateway = Gateway(file, surroundings)
+    if gateway.refusal is not None:
+        try:
+            folder = find_folder()
+        except ConfigError:
+            raise gateway.refusal from None
+        gateway.choose_version(folder)
+    return gateway
 
 
 def serve_gateway(gateway: Gateway, open_node: Callable[[], Node], for_s: float | None) -> None:

@@ -53,6 +53,13 @@ class Where(NamedTuple):
         """Whether it runs on a mesh."""
         return self.node is not None or self.folder is not None
 
+    def node_folder(self) -> Path:
+        """Return the folder of the node's own files, without opening the node. Raises `ConfigError` if no mesh is found."""
+        from meshfold.ops.cli.node_run import find_node_folder
+
+        options = {"name": self.node, "dir": None if self.folder is None else str(self.folder)}
+        return find_node_folder(self.call.context, self.config, options)
+
     def open_node(self) -> Node:
         """Return the node, not yet connected."""
         from meshfold.mesh import Node
@@ -104,8 +111,7 @@ def run_gateway(
     file: Path, modules: list[str] | None, where: Where, for_s: float | None, *, has_other_options: bool
 ) -> None:
     """Run a gateway until a signal, or for some seconds."""
-    from meshfold.connectors.gateway.running import Gateway
-    from meshfold.ops.cli.gateways import serve_gateway, surroundings_of
+    from meshfold.ops.cli.gateways import open_gateway, serve_gateway, surroundings_of
 
     if has_other_options or not where.has_node:
         raise ConfigError(
@@ -113,7 +119,7 @@ def run_gateway(
             fix="name that with --node or --dir, and leave out --store, --once and --watch",
             item="--node",
         )
-    gateway = Gateway(file, surroundings_of(where.config, modules, where.allowed))
+    gateway = open_gateway(file, surroundings_of(where.config, modules, where.allowed), where.node_folder)
     with _naming_options():
         serve_gateway(gateway, where.open_node, for_s)
 

@@ -69,15 +69,16 @@ def run(
 
     Example: meshfold network run desk.toml --once
     """
-    from meshfold.connectors.gateway.document import is_gateway
+    from meshfold.connectors.gateway.document import is_gateway, may_be_gateway
     from meshfold.ops.cli.network_run import Where, run_gateway, run_network
 
     for_s = None if for_ is None else parse_duration(for_, "--for")
     allowed = {"files": allow_files, "http": allow_http, "listen": allow_listen, "connect": allow_connect}
     allowed |= {"devices": allow_devices, "programs": allow_programs, "secrets": allow_secrets}
     where = Where(call, node, folder, config, allowed)
-    if is_gateway(file):
-        return run_gateway(file, actors, where, for_s, has_other_options=once or watch or store is not None)
+    has_other_options = once or watch or store is not None
+    if may_be_gateway(file) if where.has_node and not has_other_options else is_gateway(file):
+        return run_gateway(file, actors, where, for_s, has_other_options=has_other_options)
     holds = run_network(file, actors, where, store, for_s=for_s, once=once, watch=watch)
     raise typer.Exit(0 if holds else 1)
 

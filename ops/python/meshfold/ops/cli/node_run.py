@@ -31,7 +31,7 @@ from meshfold.security.join import TOKEN_TEXT_MAX
 if TYPE_CHECKING:
     from meshfold.connectors.gateway.running import Gateway
 
-__all__ = ("run_in_foreground",)
+__all__ = ("find_node_folder", "run_in_foreground")
 
 
 def run_in_foreground(
@@ -48,7 +48,7 @@ def run_in_foreground(
     configure_logs(settings.log_level, settings.log_format)
     if settings.dir is None:
         raise ConfigError("a node needs a folder for its state", fix="name one with --dir", item="dir")
-    gateway = _gateway_of(settings.app, config)
+    gateway = _gateway_of(settings.app, config, options)
     app = _with_traceback(load_app(settings.app, settings.read) if gateway is None else gateway.run)
     # At once, because the app may be upgraded on the disk while this process waits for the mesh.
     options = options | {"app_version": settings.app_version or find_app_version(settings.app or "")}
@@ -60,14 +60,15 @@ def run_in_foreground(
             return
 
 
-def _gateway_of(app: str | None, config: Path | None) -> Gateway | None:
+def _gateway_of(app: str | None, config: Path | None, options: dict[str, Any]) -> Gateway | None:
     """Return the gateway, if the app is a file."""
     if app is None or not app.endswith(GATEWAY_SUFFIXES):
         return None
-    from meshfold.connectors.gateway.running import Gateway
-    from meshfold.ops.cli.gateways import surroundings_of
+    from meshfold.ops.cli.gateways import open_gateway, surroundings_of
 
-    return Gateway(Path(app), surroundings_of(config, None, {}))
+    return open_gateway(
+        Path(app), surroundings_of(config, None, {}), lambda: find_node_folder(None, config, options)
+    )
 
 
 def _with_traceback(app: App) -> App:
@@ -122,13 +123,23 @@ async def _run(
         if not (folder / "context.json").exists() and not MemberFolder.exists(folder):
             await _join(settings, folder, wait_s)
         context, settings = find_mesh(None, config, options)
-        name = settings.name or context.member or Identity.parse(context.voters[0]).name
+        name = _name_of(context, settings)
         stack.enter_context(FolderLock(_folder_of(context, name), f"process that runs {name}"))
         node = await asyncio.to_thread(Node, name, context, wait_s=wait_s)
         announced = dataclasses.replace(context, pid=os.getpid(), created_ns=time.time_ns())
         if announces:
             stack.callback(announced.unlink)
         await run_node(node, app, on_ready=ready)
+
+
+def find_node_folder(context: str | Path | None, config: Path | None, options: dict[str, Any]) -> Path:
+    """Return the folder of the node that the arguments of `find_mesh` name. Raises as that does."""
+    mesh_context, settings = find_mesh(context, config, options)
+    return _folder_of(mesh_context, _name_of(mesh_context, settings))
+
+
+def _name_of(context: Context, settings: NodeSettings) -> str:
+    return settings.name or context.member or Identity.parse(context.voters[0]).name
 
 
 def _folder_of(context: Context, name: str) -> Path:

@@ -59,6 +59,7 @@ class TemplateInfo(msgspec.Struct, frozen=True, kw_only=True):
     """What the catalog says about a template.
 
     :param inputs: the type of each input, in words. Some parameters add or remove ports, as the description says
+    :param state_parameters: those that its state depends on. All others can be edited in a gateway, which keeps the state
     :param effects: the fields of `Effects` that it needs
     :param native: whether it runs in the engine, without Python
     :param example: parameters with which it can be added
@@ -70,6 +71,7 @@ class TemplateInfo(msgspec.Struct, frozen=True, kw_only=True):
     inputs: dict[str, str]
     outputs: dict[str, str]
     parameters: tuple[Parameter, ...]
+    state_parameters: tuple[str, ...]
     effects: tuple[str, ...]
     native: bool
     example: dict[str, Any]
@@ -130,6 +132,7 @@ class Entry:
                 )
                 for own in msgspec.structs.fields(config)
             ),
+            state_parameters=kind.state_settings,
             effects=self.effects,
             native=issubclass(kind, NativeActor),
             example=copy.deepcopy(self.example),

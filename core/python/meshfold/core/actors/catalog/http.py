@@ -59,6 +59,7 @@ class HttpRequest(Actor):
     """
 
     optional_inputs = ("headers",)
+    state_settings = ("parallel",)
     body = In[Any](port_type("body", "value or bytes"))
     headers = In[Any](port_type("headers", "object"))
     out = Out[Any](port_type("out", "object"))

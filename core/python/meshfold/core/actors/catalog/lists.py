@@ -35,7 +35,7 @@ def each() -> Program:
     return Program("each", window=CAPACITY_EVENTS)
 
 
-@native("in any, count int", "out list")
+@native("in any, count int", "out list", state=())
 def gather(timeout: Seconds = 60.0) -> Program:
     """Joins what was made from the items of `each` into a list, in the order of arrival. Connect `each.done` to `count`.
 
@@ -45,7 +45,7 @@ def gather(timeout: Seconds = 60.0) -> Program:
     return Program("gather", {"wait": positive_ns(timeout, "timeout")})
 
 
-@native("in any, flush pulse", "out list or array, count int", count=100, seconds=5)
+@native("in any, flush pulse", "out list or array, count int", state=(), count=100, seconds=5)
 def collect(count: Count = 10, seconds: Seconds | None = None) -> Program:
     """Gathers the events of each key in a list, and emits it with its length. An empty list is never emitted.
 

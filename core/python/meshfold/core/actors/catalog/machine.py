@@ -107,6 +107,8 @@ class State(msgspec.Struct, forbid_unknown_fields=True):
 @native(
     "event text or object, control text, data object",
     "state text, change object, emit object, context object, done text",
+    # The machine may be in any of the earlier states, so none may be removed.
+    state={"context": None, "states": lambda saved, present: saved.keys() <= present.keys()},
     initial="shut",
     states={"shut": {"on": {"push": "open"}}, "open": {"after": {"seconds": 5, "target": "shut"}}},
 )

@@ -5,8 +5,9 @@ from __future__ import annotations
 import functools
 import inspect
 import json
+import operator
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, TypeAlias
 
 import msgspec
 from meshfold._native import check_stage
@@ -27,17 +28,23 @@ from meshfold.core.operators.expressions import form_of
 from meshfold.core.operators.stage import Port, Stage
 from meshfold.core.schema import Schema
 
-__all__ = ("config_class", "native")
+__all__ = ("State", "members_of", "native")
 
 _Definition = Callable[..., Program]
+#: The parameters that the state of a template depends on. In a mapping, each may have a function that gets the saved value and
+#: the present one, and returns whether the state fits although they differ.
+State: TypeAlias = Sequence[str] | Mapping[str, Callable[[Any, Any], bool] | None]
 #: The kinds of schemas that the engine can encode.
 _CODECS: Final = {kind: kind.title() for kind in ("bytes", "float", "int", "bool", "str", "json")}
 
 
-def native(inputs: str, outputs: str, /, **example: Any) -> Callable[[_Definition], Entry]:
+def native(
+    inputs: str, outputs: str, /, *, state: State | None = None, **example: Any
+) -> Callable[[_Definition], Entry]:
     """Make a template of a function. It has the name, the parameters and the docstring of the function, without a final `_`.
 
     :param inputs: names and types, such as `in list, flush pulse`. The behavior knows the ports by their position
+    :param state: required if its behavior has a state, also if that depends on no parameter
     """
 
     def entry(define: _Definition) -> Entry:
@@ -45,7 +52,7 @@ def native(inputs: str, outputs: str, /, **example: Any) -> Callable[[_Definitio
 
         @functools.cache
         def kind() -> type[Actor]:
-            members = {"Config": config_class(define), "__doc__": define.__doc__}
+            members = members_of(define, state or ()) | {"declares_state": state is not None}
             return type(name, (_Template,), {**members, "definition": (define, inputs, outputs)})
 
         return Entry(name, kind, inputs, outputs, example)
@@ -53,7 +60,24 @@ def native(inputs: str, outputs: str, /, **example: Any) -> Callable[[_Definitio
     return entry
 
 
-def config_class(define: Callable[..., object]) -> type[msgspec.Struct]:
+def members_of(define: Callable[..., object], state: State) -> dict[str, Any]:
+    """Return the attributes of the class of a template that follow from its function and its `State`."""
+    rules = state if isinstance(state, Mapping) else {}
+
+    def state_fits(_: Actor, setting: str, saved: Any, present: Any) -> bool:
+        return (rules.get(setting) or operator.eq)(saved, present)
+
+    config = _config_class(define)
+    assert set(state) <= set(config.__struct_encode_fields__), f"{define.__name__} lacks one of {state}"
+    return {
+        "Config": config,
+        "__doc__": define.__doc__,
+        "state_settings": tuple(state),
+        "state_fits": state_fits,
+    }
+
+
+def _config_class(define: Callable[..., object]) -> type[msgspec.Struct]:
     """Return the class with a field for each parameter of a function."""
     fields = [
         (own.name, own.annotation, msgspec.NODEFAULT if own.default is own.empty else own.default)
@@ -68,6 +92,7 @@ class _Template(NativeActor):
     """The base of all native templates."""
 
     definition: ClassVar[tuple[_Definition, str, str]]
+    declares_state: ClassVar[bool]
     _program: Program
     _inputs: Mapping[str, str]
     _outputs: Mapping[str, str]
@@ -79,6 +104,8 @@ class _Template(NativeActor):
             raise WiringError(str(error), fix="use values of JSON", item="parameters") from None
         if self._program.wait == "any":
             self.optional_inputs = tuple(self._inputs)[0 if self._program.unwired else 1 :]
+        self.remembers = self._program.remembers
+        assert self.declares_state or not self.remembers, f"{type(self).__name__} must declare `state`"
         self.wait = self._program.wait
         self.cuts_cycles = self._program.window is not None
         capacity = self._program.window or CAPACITY_EVENTS

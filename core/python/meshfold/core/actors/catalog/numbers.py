@@ -163,7 +163,7 @@ def round_(digits: int = 0, to: Rounding = "even") -> Program:
     return formulas(value.round(digits or None, to), outputs={"out": "num" if digits else "int"})
 
 
-@native("trigger pulse", "out float", min=0, max=10, seed=7)
+@native("trigger pulse", "out float", state=["seed"], min=0, max=10, seed=7)
 def random(min_: float = 0.0, max_: float = 1.0, seed: int | None = None) -> Program:
     """Draws a number from `min` up to, but not including, `max`. All are equally likely. Do not use it for secrets.
 

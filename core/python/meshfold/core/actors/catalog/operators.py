@@ -12,10 +12,11 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple, Self
 import msgspec
 from meshfold.core.actors.actor import Actor, Native, NativeActor
 from meshfold.core.actors.catalog.entry import Count, Entry, Expression, Number, Seconds, port_words
-from meshfold.core.actors.catalog.native import config_class
+from meshfold.core.actors.catalog.native import State, members_of
 from meshfold.core.actors.catalog.port_types import port_type
 from meshfold.core.actors.catalog.program import record, require
 from meshfold.core.actors.ports import In, Out, Var, schema_of
+from meshfold.core.durations import event_ns
 from meshfold.core.errors import SchemaMismatch
 from meshfold.core.graph import Graph
 from meshfold.core.model.route import Route, route
@@ -108,13 +109,15 @@ class _OperatorTemplate(NativeActor):
         return Native(stages.take_stages(), first, "out")
 
 
-def _operator(inputs: str, outputs: str, /, **example: Any) -> Callable[[Callable[..., _Operator]], Entry]:
+def _operator(
+    inputs: str, outputs: str, /, *, state: State, **example: Any
+) -> Callable[[Callable[..., _Operator]], Entry]:
     """Make a template of a function, as `native` does."""
 
     def entry(define: Callable[..., _Operator]) -> Entry:
         @functools.cache
         def kind() -> type[Actor]:
-            members = {"Config": config_class(define), "__doc__": define.__doc__}
+            members = members_of(define, state)
             definition = (define, port_words(inputs), port_words(outputs))
             return type(define.__name__, (_OperatorTemplate,), {**members, "definition": definition})
 
@@ -131,7 +134,24 @@ def _aggregate(text: str) -> Aggregate[Any]:
     return _AGGREGATES[match[1]](of=expression(match[2]) if match[2] else None)
 
 
-@_operator("in T", "out value, late T", width="1m", aggregate="mean")
+def _same_duration(saved: str | None, present: str | None) -> bool:
+    return saved is not None and present is not None and event_ns(saved, "") == event_ns(present, "")
+
+
+def _same_aggregates(saved: str | dict[str, str], present: str | dict[str, str]) -> bool:
+    """The state has the aggregates of a table by their position, and not their names."""
+    return isinstance(saved, dict) and isinstance(present, dict) and [*saved.values()] == [*present.values()]
+
+
+#: A longer `grace` would open windows again whose values are forgotten.
+_WINDOW_STATE: Final[State] = {
+    "aggregate": _same_aggregates,
+    **dict.fromkeys(("width", "slide", "gap", "grace"), _same_duration),
+    **dict.fromkeys(("every", "zone", "size", "closed")),
+}
+
+
+@_operator("in T", "out value, late T", state=_WINDOW_STATE, width="1m", aggregate="mean")
 def window(
     aggregate: str | dict[str, str],
     width: str | None = None,
@@ -170,7 +190,9 @@ def window(
     )
 
 
-@_operator("left value, right value", "out object", within="2s")
+@_operator(
+    "left value, right value", "out object", state={"within": _same_duration, "by_key": None}, within="2s"
+)
 def join(
     within: str | None = None, by_key: bool = True, disorder: str = "0s", idle: str | None = None
 ) -> _Operator:
@@ -192,31 +214,31 @@ def join(
     return _Operator(build, dict)
 
 
-@_operator("in T", "out T", seconds=5)
+@_operator("in T", "out T", state=(), seconds=5)
 def throttle(seconds: Seconds) -> _Operator:
     """Passes a value, and then discards the values of its key for `seconds`."""
     return _Operator(lambda values, _: values.throttle(seconds))
 
 
-@_operator("in T", "out T", seconds=0.5)
+@_operator("in T", "out T", state=(), seconds=0.5)
 def debounce(seconds: Seconds) -> _Operator:
     """Emits the newest value of a key when that has had no other for `seconds`."""
     return _Operator(lambda values, _: values.debounce(seconds))
 
 
-@_operator("in T", "out T", every=10)
+@_operator("in T", "out T", state=(), every=10)
 def resample(every: Seconds) -> _Operator:
     """Emits the newest value of each key when the clock is at a multiple of `every`. It repeats none, so a silent key stays silent."""
     return _Operator(lambda values, _: values.sample(every))
 
 
-@_operator("in T", "out T", seconds=30)
+@_operator("in T", "out T", state=(), seconds=30)
 def watchdog(seconds: Seconds) -> _Operator:
     """Emits the last value of a key when that has had no other for `seconds`, once for each silence."""
     return _Operator(lambda values, _: values.silent_for(seconds))
 
 
-@_operator("in value", "out bool", low=80, high=90)
+@_operator("in value", "out bool", state=(), low=80, high=90)
 def hysteresis(low: Number, high: Number, of: Expression | None = None) -> _Operator:
     """Emits true when a key's number reaches `high`, and false when it falls to `low`: the first state, and each change.
 
@@ -226,7 +248,7 @@ def hysteresis(low: Number, high: Number, of: Expression | None = None) -> _Oper
     return _Operator(lambda values, _: values.hysteresis(low, high, of=number))
 
 
-@_operator("in T", "out T")
+@_operator("in T", "out T", state=())
 def distinct() -> _Operator:
     """Discards a value that equals the one before it with the same key."""
     return _Operator(lambda values, _: values.distinct())
@@ -254,7 +276,7 @@ def _field_of(given: Any, name: str | None) -> Any:
     return given if name is None else given[name] if isinstance(given, Mapping) else getattr(given, name)
 
 
-@_operator("in T", "out T", by=0.5)
+@_operator("in T", "out T", state=["field"], by=0.5)
 def deadband(by: Number, field: str | None = None) -> _Operator:
     """Passes the first number of a key, and each that differs by at least `by` from the last one that has passed.
 
@@ -270,7 +292,7 @@ def deadband(by: Number, field: str | None = None) -> _Operator:
     return _Operator(lambda values, _: _KeyedFilter(deadband, None).behind(values))
 
 
-@_operator("in T", "out T", field="id")
+@_operator("in T", "out T", state=["field"], field="id")
 def dedupe(field: str | None = None, ids_max: Count = 4096) -> _Operator:
     """Discards a record whose `field` equals that of one of the last `ids_max` with the same key.
 
@@ -283,7 +305,7 @@ def dedupe(field: str | None = None, ids_max: Count = 4096) -> _Operator:
         if own in ids:
             return None
         ids[own] = None
-        if len(ids) > ids_max:
+        while len(ids) > ids_max:
             del ids[next(iter(ids))]
         return ids
 

@@ -5,13 +5,26 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expression_form import apply
 from meshfold.core.operators.expressions import Expr, form_of, value
 
 __all__ = ("Formula", "Program", "call", "data", "formulas", "named_outputs", "record", "require")
+
+#: The behaviors that keep nothing from one tick to the next.
+_STATELESS: Final = (
+    "delay",
+    "each",
+    "filter_items",
+    "formulas",
+    "match",
+    "now",
+    "query_items",
+    "sequence",
+    "to_stream",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +50,11 @@ class Program:
     on_floats: Expr | None = None
     gathers: bool = False
     unwired: Mapping[str, Any] | None = None
+
+    @property
+    def remembers(self) -> bool:
+        """Whether it has a state apart from the events that wait in it."""
+        return self.behavior not in _STATELESS or (self.behavior == "formulas" and "once" in self.settings)
 
 
 @dataclass(frozen=True, slots=True)

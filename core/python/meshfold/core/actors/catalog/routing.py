@@ -52,7 +52,7 @@ def switch(cases: dict[str, Any], on: Expression = "value") -> Program:
     return formulas(*each, value, outputs=named_outputs(dict.fromkeys(cases, "T"), {"other": "T"}))
 
 
-@native("in T, control bool or num", "out T, blocked T", open=False)
+@native("in T, control bool or num", "out T, blocked T", state=["invert", "paired"], open=False)
 def gate(open_: bool = True, invert: bool = False, paired: bool = False) -> Program:
     """Sends events to `out` while the gate is open, and to `blocked` while it is not.
 
@@ -65,7 +65,7 @@ def gate(open_: bool = True, invert: bool = False, paired: bool = False) -> Prog
     return Program("gate", {"open": open_, "opens": value.to_bool() != invert})
 
 
-@native("a any, b any", "out object", inputs=["order", "offer"], wait="zip")
+@native("a any, b any", "out object", state=["inputs", "wait"], inputs=["order", "offer"], wait="zip")
 def merge(
     inputs: int | list[str] = 2,
     wait: Literal["any", "zip", "latest"] = "any",
@@ -133,7 +133,7 @@ def rules(
     )
 
 
-@native("in object", "inside bool, enter bool, leave bool", centre=[0, 0], size=[10, 4])
+@native("in object", "inside bool, enter bool, leave bool", state=["point"], centre=[0, 0], size=[10, 4])
 def within(
     *,
     point: tuple[Expression | float, ...] = ("x", "y"),

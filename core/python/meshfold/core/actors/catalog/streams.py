@@ -35,7 +35,7 @@ def to_stream(chunk: FrameSize = 65_536, content_type: str | None = None) -> Pro
     return Program("to_stream", {"chunk": chunk, "content_type": content_type}, window=_VALUES_WAITING)
 
 
-@native("in stream", "out bytes, info object", bytes_max=1_000_000)
+@native("in stream", "out bytes, info object", state=(), bytes_max=1_000_000)
 def from_stream(bytes_max: Size = VALUE_BYTES_MAX) -> Program:
     """Emits the bytes of each stream at its end, and `{size, type}`.
 
@@ -50,13 +50,13 @@ def tee(buffer: Count = _FRAMES_WAITING) -> Program:
     return formulas(value, value, window=buffer)
 
 
-@native("in stream", "out stream", bytes=4096)
+@native("in stream", "out stream", state=(), bytes=4096)
 def rebatch(bytes_: FrameSize = 65_536) -> Program:
     """Cuts each stream into frames of exactly `bytes`. The last one may be smaller."""
     return Program("rebatch", {"bytes": bytes_}, window=_FRAMES_WAITING)
 
 
-@native("in stream", "out stream", bytes_per_second=125_000)
+@native("in stream", "out stream", state=(), bytes_per_second=125_000)
 def pace(bytes_per_second: float | None = None, seconds: Seconds | None = None) -> Program:
     """Limits all its streams together to `bytes_per_second`, or to one data frame in `seconds`. The writer waits.
 
@@ -68,7 +68,7 @@ def pace(bytes_per_second: float | None = None, seconds: Seconds | None = None) 
     return Program("pace", slot, window=_FRAMES_WAITING)
 
 
-@native("in stream", "out stream, stats object")
+@native("in stream", "out stream, stats object", state=())
 def measure() -> Program:
     """Passes each frame on at once. At the end of a stream, it emits `{bytes, frames, seconds, type, error}`."""
     return Program("measure")

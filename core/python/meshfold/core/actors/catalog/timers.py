@@ -19,7 +19,7 @@ def delay(seconds: float = 1.0, capacity: Count = CAPACITY_EVENTS) -> Program:
     return Program("delay", {"wait": positive_ns(seconds, "seconds") if seconds else 0}, window=capacity)
 
 
-@native("", "out object", every=5)
+@native("", "out object", state=(), every=5)
 def interval(every: Seconds, now: bool = True, most: Count | None = None) -> Program:
     """Emits `{count, time, missed}` when the clock is at a multiple of `every`, and with `now` also at the first start.
 
@@ -29,7 +29,7 @@ def interval(every: Seconds, now: bool = True, most: Count | None = None) -> Pro
     return Program("interval", {"every": positive_ns(every, "every"), "now": now, "most": most}, window=1)
 
 
-@native("", "out object", schedule="30 6 * * mon-fri", zone="Europe/Berlin")
+@native("", "out object", state=(), schedule="30 6 * * mon-fri", zone="Europe/Berlin")
 def cron(schedule: str, zone: str = "UTC", most: Count | None = None) -> Program:
     """Emits `{time, schedule}` at the times of a schedule, at most `most` times. `time` is the planned one, in ns.
 

@@ -72,7 +72,7 @@ def _filled(template: str) -> Expr:
     )
 
 
-@native("trigger pulse", "out value", value={"mode": "eco"})
+@native("trigger pulse", "out value", state=(), value={"mode": "eco"})
 def constant(value_: Any, once: bool = True) -> Program:
     """Emits a value for the first trigger, or without `once` for each. It can be bytes, a dataclass, or any value of JSON.
 

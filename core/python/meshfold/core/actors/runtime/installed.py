@@ -19,6 +19,7 @@ from meshfold._native import (
 from meshfold.core.actors.actor import HOOKS, Native, NativeActor, Wiring, function_of
 from meshfold.core.actors.report import NetworkEvent, Reports, clear_stop
 from meshfold.core.actors.runtime.inbox import describe_inbox
+from meshfold.core.actors.runtime.state_shape import StateShape
 from meshfold.core.actors.runtime.step import Checkpointed, LocalStep
 from meshfold.core.actors.runtime.stream_step import StreamStep
 from meshfold.core.actors.runtime.template_supervisor import TemplateSupervisor
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from meshfold.core.actors.design.member import Member
     from meshfold.core.actors.runtime.stream_ports import StreamPorts
     from meshfold.core.kernel.kernel import Kernel
+    from meshfold.core.operators.actor_shape import ActorShape
 
 __all__ = ("Host", "InstalledActor", "Saved", "installed_actors")
 
@@ -81,6 +83,7 @@ class InstalledActor(Background):
         "_form",
         "_host",
         "_problems",
+        "_shape",
         "_supervisor",
         "member",
         "name",
@@ -103,6 +106,7 @@ class InstalledActor(Background):
         self._began = (member.memory, member.memory)
         self.number = _NO_OPERATOR
         self._form = ""
+        self._shape: StateShape | None = None
         member.actor.wiring = wiring
 
     def start_early(self, memory: Memory | None) -> None:
@@ -276,11 +280,31 @@ class InstalledActor(Background):
         """Return the state and the events that wait. Call it between two turns."""
         graph = self._host.graph
         stages = [*save_operator(graph, self.number), *(fold.save() for fold in self._folds())]
+        return Saved(self._form, stages, self.memory, *self._waiting())
+
+    def _waiting(self) -> tuple[int, bool]:
+        """Return `waiting` and `queued` of `Saved`."""
         if self.step is None:
-            return Saved(self._form, stages, self.memory, waiting_in(graph, self.number), False)
+            return waiting_in(self._host.graph, self.number), False
         gauges = self.step.gauges()
         aside = gauges["unsent"] + gauges["dead"]
-        return Saved(self._form, stages, self.memory, gauges["depth"] + aside, gauges["ticks"] + aside > 0)
+        return gauges["depth"] + aside, gauges["ticks"] + aside > 0
+
+    def state_shape(self, *, is_final: bool) -> ActorShape:
+        actor = self.member.actor
+        if isinstance(actor, NativeActor):
+            remembers = actor.remembers
+        else:
+            remembers = self.memory.state is not None or bool(self.memory.pools)
+        is_empty = is_final and not remembers and actor.wait != "latest" and not any(self._waiting())
+        return self._state_shape().describe(is_empty=is_empty)
+
+    def check_state(self, name: str, saved: ActorShape) -> None:
+        self._state_shape().check(name, saved)
+
+    def _state_shape(self) -> StateShape:
+        self._shape = self._shape or StateShape(self.member, self._form)
+        return self._shape
 
     def stays(self, member: Member, wiring: Wiring) -> bool:
         """Return whether it can run on as it is after an edit."""

@@ -1,0 +1,39 @@
+"""Runs a gateway file in the process of the test, as `meshfold node run` does."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator
+from pathlib import Path
+
+from meshfold.connectors.conformance.bench import Bench, until
+from meshfold.connectors.gateway.plan import Surroundings
+from meshfold.connectors.gateway.running import Gateway
+from meshfold.core.actors import Effects
+from meshfold.mesh import Node
+
+
+@contextlib.asynccontextmanager
+async def running(
+    bench: Bench, file: Path, effects: Effects | None = None
+) -> AsyncGenerator[tuple[Gateway, list[Node]]]:
+    """Yield the gateway, and a list that gets each of its nodes."""
+    gateway = Gateway(file, Surroundings(effects or Effects()))
+    nodes: list[Node] = []
+    stops: list[asyncio.Event] = []
+
+    async def run() -> None:
+        while not nodes or gateway.take_wish_for_new_node():
+            stops.append(asyncio.Event())
+            nodes.append(bench.mesh.node("gateway"))
+            async with nodes[-1] as node:
+                await gateway.run(node, stops[-1])
+
+    task = asyncio.ensure_future(run())
+    try:
+        await until(lambda: nodes)
+        yield gateway, nodes
+    finally:
+        stops[-1].set()
+        await task
