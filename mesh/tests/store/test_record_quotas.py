@@ -21,7 +21,7 @@ reads = ["guest/>"]
 [nodes]
 office = ["office"]
 """
-QUOTA_BYTES = 128 * 1024
+QUOTA_BYTES = 64 * 1024
 
 pytestmark = pytest.mark.mesh(rules=RULES)
 

@@ -18,8 +18,9 @@ from meshfold.core.schema.json_shape import LOWER_LIMITS, UPPER_LIMITS, Shape, a
 
 __all__ = ("Changes", "StepBudget", "compare")
 
-#: The work of one comparison. A step is a pair of types, a field or a value of an enum.
-STEPS_MAX: Final = 40_000
+#: The work of one comparison. A field or a value of an enum takes one step, and a pair of JSON types takes `PAIR_STEPS`.
+STEPS_MAX: Final = 200_000
+PAIR_STEPS: Final = 10
 #: Differences of one sort that are kept.
 LISTED_MAX: Final = 8
 #: The numbers of protobuf's types: written, and read with the same bytes. int32 and uint32 to 64 bits, and sint32 to sint64.
@@ -151,10 +152,11 @@ class _JsonComparison:
             raise ValueError("an empty union")
         for written in members:
             values = self._enum(written) if "enum" in written else {}
-            self._budget.spend(len(offered) * max(1, len(values)))
+            self._budget.spend(len(offered) * (len(values) or PAIR_STEPS))
             for text, value in values.items():
-                if not any(self._allows(read, text, value) for read in offered):
-                    changes.include(Changes([f" cannot be {text:.80} any more"]))
+                is_allowed = any(self._allows(read, text, value) for read in offered)
+                if not is_allowed and len(changes.breaking) < LISTED_MAX:
+                    changes.breaking.append(f" cannot be {text:.80} any more")
             if not values:
                 changes.include(min((self._member(read, written) for read in offered), key=_distance))
         return changes

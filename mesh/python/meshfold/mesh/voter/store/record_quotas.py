@@ -29,10 +29,10 @@ from meshfold.security import Identity
 
 __all__ = ("RecordQuotas", "account_for")
 
-#: What all accounts together can have.
-POOL_BYTES: Final = 256 * 1024 * 1024
+#: What all accounts together can have. With its copies and caches, a record takes up to seven times its size in the leader's memory.
+POOL_BYTES: Final = 128 * 1024 * 1024
 READERS_MAX: Final = 32_768
-NO_ROLE_BYTES: Final = 16 * 1024 * 1024
+NO_ROLE_BYTES: Final = 6 * 1024 * 1024
 #: The charge for a route without its schemas, for a reader, and for an input of a task without its address. Their counters vary in size.
 ROUTE_BYTES: Final = 512
 READER_BYTES: Final = 512
@@ -58,8 +58,7 @@ def _charges(key: str, value: bytes) -> list[_Charge]:
     kind, _, name = key.removeprefix(PREFIX).partition("/")
     if kind == "route":
         route = msgspec.msgpack.decode(value, type=RouteRecord)
-        # The leader has copies of them: in its ledger, and in the entries of the log that are not compacted yet.
-        schemas_bytes = 3 * sum(map(len, (*route.schemas, route.outline)))
+        schemas_bytes = sum(map(len, (*route.schemas, route.outline)))
         return [
             _Charge(route.founder, "routes", 1),
             _Charge(route.payer, "bytes", ROUTE_BYTES + schemas_bytes),
