@@ -51,7 +51,7 @@ pub struct Ring {
     taken: u64,
     capacity: usize,
     overflow: Overflow,
-    /// Accept only events of this producer. None accepts all.
+    /// Accept only events that this producer has published in this graph. None accepts all.
     producer: Option<Tag>,
     /// The counters by producer and incarnation.
     pub ledger: Ledger,
@@ -82,6 +82,13 @@ impl Ring {
     pub fn of_producer(mut self, producer: Tag) -> Self {
         self.producer = Some(producer);
         self
+    }
+
+    /// An event that came through an inlet is not the producer's to send again, even if it once published it.
+    #[inline]
+    fn accepts(&self, event: &Event) -> bool {
+        self.producer
+            .is_none_or(|only| only == event.producer && event.seq_link == 0)
     }
 
     /// Add events that are older than the reader. The queue must be empty.
@@ -120,7 +127,7 @@ impl Ring {
 
     /// Offer an event. Returns true if the queue was empty, so that the reader must be woken.
     pub fn push(&mut self, event: Arc<Event>) -> bool {
-        if self.producer.is_some_and(|only| only != event.producer) {
+        if !self.accepts(&event) {
             return false;
         }
         let was_empty = self.queue.is_empty();
@@ -162,7 +169,7 @@ impl Ring {
     /// Offer all events of a table, with the same result as `push` for each.
     pub(crate) fn push_table(&mut self, table: &Arc<Table>) -> bool {
         let (first, count) = (&table.first, table.places.len());
-        if self.producer.is_some_and(|only| only != first.producer) {
+        if !self.accepts(first) {
             return false;
         }
         let was_empty = self.queue.is_empty();

@@ -341,3 +341,6 @@ def test_a_tap_of_its_own_events_leaves_out_what_came_from_elsewhere() -> None:
     assert taken is not None and own.drain() is None
     assert (taken.producer, taken.first_seq, taken.count) == (near.producer, 1, 1)
     assert (own.counters().offered, whole.counters().offered) == (1, 2)
+    # Its own event comes back, as from a store.
+    inlet.push(taken.meta, taken.payload, producer=taken.producer, incarnation=taken.incarnation)
+    assert (own.counters().offered, whole.counters().offered) == (1, 3)
