@@ -213,7 +213,7 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
                 session.scope,
                 self._shared,
                 self.read,
-                lambda scope, route, graph: session.store.routes.replay(scope, route, graph),
+                session.store,
             )
             return self._pipes
 

@@ -27,6 +27,7 @@ from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.node.failure_log import FailureLog
 from meshfold.mesh.node.silence import has_history, is_read_time, tell_read_time
 from meshfold.mesh.node.work_outputs import WorkOutputs
+from meshfold.mesh.store.lazy_store import LazyStore
 from meshfold.security.capability import pattern_overlap
 
 __all__ = ("Pipes", "is_private")
@@ -53,7 +54,7 @@ class Pipes:
 
     :param share: shares a route with a contract, unless it is shared
     :param read: `Node.read`
-    :param replay: `DurableRoutes.replay`
+    :param store: is loaded only if a pipeline has a durable input
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class Pipes:
         scope: Scope,
         share: Callable[[Route[Any], Contract | None], Bridge],
         read: Callable[..., Bridge],
-        replay: Callable[[Scope, Route[Any], Graph], Bridge],
+        store: LazyStore,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -74,7 +75,7 @@ class Pipes:
         self._scope = scope
         self._share = share
         self._read_route = read
-        self._replay = replay
+        self._store = store
         self._lock = threading.RLock()
         #: by address: the outputs, the durable inputs of pipelines with outputs, and the readers that save no position
         self._written: set[str] = set()
@@ -127,6 +128,9 @@ class Pipes:
             for other in apart:
                 graph = self._waiting[other] = Graph(name=self._me.name)
                 other.move_to(graph)
+            if resumed:
+                unread = [route for route in resumed.values() if not self._bridges.is_read(route.address)]
+                self._store.routes.committer.state.add_pipeline(unread)
         self._scope.call_soon_threadsafe(self._read)
 
     def note_written(self, route: Route[Any]) -> None:
@@ -223,7 +227,7 @@ class Pipes:
         FailureLog(self._me.name, graph).start(scope)
         stored = list(dict.fromkeys(filter(has_history, operator.inputs)))
         readers = [
-            self._replay(scope, route, graph)
+            self._store.routes.replay(scope, route, graph)
             for route in stored
             if not any(other != route and other.addr.covers(route.addr) for other in stored)
         ]

@@ -514,8 +514,8 @@ class Session:
             if wait_s is None:
                 wait_s = math.inf if self.trust.is_voter else 0.0
             await arrive_within(me.name, self._steps(wait_s, needs_keys), wait_s)
-        if persistent and me.store.restart_state.outboxes_path.exists():
-            self.store.routes.earlier.start()
+        if persistent:
+            await self.store.resume()
 
     def _can_start_alone(self) -> bool:
         """Whether this node has joined its mesh, or has run in it. A voter is a part of what the others wait for."""

@@ -16,11 +16,10 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.problems import Problems
 from meshfold.mesh.base.clocks import HybridClock
-from meshfold.mesh.store.blank_states import BlankStates
 from meshfold.mesh.store.cut_observers import CutObservers
+from meshfold.mesh.store.cut_state import CutState
 from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.local_store import LocalStore
-from meshfold.mesh.store.operator_states import OperatorStates
 from meshfold.mesh.store.outbox import Outbox
 from meshfold.mesh.store.row_log import Row
 
@@ -37,7 +36,6 @@ LOOK_S: Final = 1.0
 CLOSE_S: Final = 1.0
 #: Events that readers deliver between two cuts.
 UNCOMMITTED_EVENTS_MAX: Final = 32_768
-STATE_KEY: Final = "operators"
 PROBLEM: Final = "durable file"
 
 
@@ -122,9 +120,7 @@ class Committer:
         self._cut_waits = asyncio.Event()
         self._wake = asyncio.Event()
         self._committing = asyncio.Lock()
-        self._states = OperatorStates(graph)
-        self.blank = BlankStates(graph)
-        self._restored = False
+        self.state = CutState(graph, store)
         #: whether a bridge was closed between two cuts; only a restart returns to the last one
         self._torn = False
         self._last_notes: dict[str, bytes] = {}
@@ -175,7 +171,7 @@ class Committer:
         """Remove an output. `complete` says whether all its events are on the disk."""
         if output in self.outputs:
             self.outputs.remove(output)
-        self._torn |= output.in_cut and self._restored and not complete
+        self._torn |= output.in_cut and self.state.is_restored and not complete
 
     async def restore(self) -> None:
         """Give the operators the state of the last cut, once.
@@ -183,24 +179,23 @@ class Committer:
         :raises WiringError: if a state does not fit its operator, or cannot be saved
         """
         async with self._committing:
-            self.blank.capture()
-            if not self._restored and (saved := await self.store.note(STATE_KEY)) is not None:
-                self._dropped(self._states.load(saved), "install operators before reading their input")
-            if not self._restored:
+            was_restored = self.state.is_restored
+            self._dropped(await self.state.restore(), "install operators before reading their input")
+            if not was_restored:
                 self._scope.spawn("watching observers", self._watch())
-            self._restored = True
-            self._states.dump()
+                self.wake()
+            self.state.operators.dump()
 
     async def attach(self, network: str, note: Note, *, restore: bool) -> None:
         """Make the actors of a network part of the cuts. See `OperatorStates.attach`."""
         await self.restore()
         self._dropped(
-            self._states.attach(network, note, restore=restore), "its network no longer has it here"
+            self.state.operators.attach(network, note, restore=restore), "its network no longer has it here"
         )
 
     async def detach(self, network: str) -> None:
         """Write a cut with the actors of a network, and keep their states in later cuts. It is repeated if it has to wait."""
-        self._states.detach(network)
+        self.state.operators.detach(network)
         self.delivered(1)
         await self.commit()
 
@@ -258,12 +253,15 @@ class Committer:
             return complete
 
     def _inputs_allow_cut(self) -> bool:
-        return not self._torn and not any(reader.busy for reader in self.inputs)
+        return (
+            not self._torn and not self.state.is_starting and not any(reader.busy for reader in self.inputs)
+        )
 
     def _take_cut(self) -> _Cut | None:
         """Return a cut as of now, with its rows staged. Return None if an output cannot stage them."""
         outputs = [output for output in self.outputs if output.in_cut]
         events = self._uncommitted
+        has_changed = bool(events) or self.state.own_events.need_a_cut
         notes: dict[str, bytes] = {}
         due: dict[SharedOutput, int] = {}
 
@@ -272,16 +270,17 @@ class Committer:
             due.update((output, output.pending) for output in outputs)
             self.observers.mark()
 
-        if self._restored and (events or outputs):
-            notes[STATE_KEY] = self._states.dump(at_the_cut)
+        if self.state.is_restored and (has_changed or outputs):
+            notes |= self.state.dump(at_the_cut)
             notes |= self._last_notes
             for reader in self.inputs:
                 notes |= reader.notes()
+            notes |= self.state.own_events.notes()
         waiting = [output for output in outputs if not output.stage(due.get(output, output.pending))]
         if waiting:
             return None
         rows = {output: list(output.staged) for output in outputs if output.staged}
-        return _Cut(notes if events or rows else {}, rows, list(self.inputs), events)
+        return _Cut(notes if has_changed or rows else {}, rows, list(self.inputs), events)
 
     def _next_cut(self) -> _Cut | None:
         """Stage the outputs of cuts. Return the cut whose observers have returned, if there is one."""

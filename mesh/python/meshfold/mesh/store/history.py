@@ -73,6 +73,8 @@ class HistoryRead(CursorRead):
         self._counted = 0
         self._worked_s = 0.0
         self._stalls = Stalls()
+        if self._in_cut:
+            committer.state.add_reader(route)
 
     @property
     def busy(self) -> bool:
@@ -105,7 +107,7 @@ class HistoryRead(CursorRead):
     async def _check_name(self) -> None:
         saved = await self._committer.store.note(self._name_key)
         name = None if saved is None else saved.decode()
-        if name not in (None, self.options.name) and self._committer.blank.behind(self.route):
+        if name not in (None, self.options.name) and self._committer.state.blank.behind(self.route):
             raise WiringError(
                 f"the saved state of the operators has the events of {self.route.text} that the reader {name} has read,"
                 f" so {self.options.name} would count them twice",
@@ -131,8 +133,15 @@ class HistoryRead(CursorRead):
         end = opened.batch.last_seq + 1
         first = opened.batch.first_seq + opened.batch.seen
         singly_until = 0
+        processed = self._committer.state.own_events.processed(opened.batch) if self._in_cut else range(0)
         while first < end:
-            stop = min(end, first + self._next_size(), *(seq for seq in verdicts if seq > first))
+            if first in processed and opened.letter is None:
+                stop = min(end, processed.stop)
+                self._passed(opened, stop, stop - first)
+                first = stop
+                continue
+            limits = (seq for seq in (*verdicts, processed.start) if seq > first)
+            stop = min(end, first + self._next_size(), *limits)
             if first in verdicts or first < singly_until:
                 stop = first + 1
             part = opened.part(first, stop - 1)
@@ -149,6 +158,10 @@ class HistoryRead(CursorRead):
             await self._give_turn()
             if first < end:
                 await self._wait_for_room(in_batch=True)
+
+    def _is_in_graph(self, batch: Batch) -> bool:
+        # In a cut, `_take` has left out exactly those events.
+        return not self._in_cut and super()._is_in_graph(batch)
 
     def _next_size(self) -> int:
         if self.cursor.guard.is_careful:
@@ -224,7 +237,8 @@ class HistoryRead(CursorRead):
                 route for route in self._committer.observers.routes if route.address != self.route.address
             ]
             try:
-                self._committer.blank.restore(self.route, others)
+                self._committer.state.blank.restore(self.route, others)
+                self._committer.state.own_events.reset(self.route)
             except WiringError as error:
                 self.refusal = (
                     f"the reader {self.options.name} of {self.route.text} cannot {order.kind}: {error}"
@@ -240,6 +254,8 @@ class HistoryRead(CursorRead):
         """The position and the dead letters, for a cut."""
         self._note_entered(watch=True)
         notes = self.cursor.notes()
+        if notes:
+            self._committer.state.own_events.prune(self.cursor.position())
         return notes and notes | {self._name_key: (self.options.name or "").encode()}
 
     def committed(self, notes: dict[str, bytes]) -> None:

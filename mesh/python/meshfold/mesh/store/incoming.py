@@ -125,6 +125,10 @@ class DurableRead(Bridge):
         """Count events of a batch's incarnation as dropped. A negative count takes that back."""
         self._dropped[reason] += self._accounts.of(batch).drop(reason, count)
 
+    def _is_in_graph(self, batch: Batch) -> bool:
+        """Whether the graph got the events of a batch when this node published them."""
+        return (batch.producer, batch.incarnation) == (self._graph.producer, self._graph.incarnation)
+
     async def _deliver(
         self, batch: Batch, skip: int = 0, taints: Sequence[Taint] = (), *, keep: bool = True
     ) -> None:
@@ -136,7 +140,7 @@ class DurableRead(Bridge):
         """
         graph = self._graph
         ids = (batch.producer, batch.incarnation)
-        if ids == (graph.producer, graph.incarnation):
+        if self._is_in_graph(batch):
             return
         account = self._accounts.of(batch)
         before_seq = batch.first_seq + skip - 1

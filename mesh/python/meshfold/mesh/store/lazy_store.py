@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from typing import TYPE_CHECKING, Any
 
 from meshfold.core import Event
 from meshfold.core.concurrency.scope import Scope
+from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.factory import BridgeFactory
@@ -29,7 +31,7 @@ __all__ = ("LazyStore",)
 
 
 class LazyStore:
-    """The store as one node uses it. Only `routes` and `fetch_chunk` load it."""
+    """The store as one node uses it. Only `routes`, `resume` and `fetch_chunk` load it."""
 
     def __init__(
         self,
@@ -100,6 +102,16 @@ class LazyStore:
             log,
             payloads,
         )
+
+    async def resume(self) -> None:
+        """Load the state of the last run, and send what its outboxes still have. Call it if this process owns the node's folder."""
+        files = self._me.store.restart_state
+        if files.database_path.exists():
+            # The first reader or source tries again, and reports the error.
+            with contextlib.suppress(MeshfoldError):
+                await self.routes.committer.state.load()
+        if files.outboxes_path.exists():
+            self.routes.earlier.start()
 
     def shared(self, address: str) -> Bridge | None:
         """See `DurableRoutes.shared`."""

@@ -6,6 +6,7 @@ stay in every cut while it is not installed.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -14,7 +15,13 @@ import msgspec
 from meshfold.core import Graph
 from meshfold.core.errors import StoreDamaged
 from meshfold.core.formats import Format
-from meshfold.core.operators.graph_state import GraphState, capture_state, restore_state
+from meshfold.core.operators.graph_state import (
+    GraphState,
+    capture_state,
+    named_operators,
+    restore_layers,
+    restore_state,
+)
 
 if TYPE_CHECKING:
     from meshfold.core.actors.spec import Note
@@ -31,6 +38,9 @@ class OperatorStates:
         self._networks: dict[str, GraphState | None] = {}
         #: for each network that runs, its note, which is saved like an actor without a name
         self._notes: dict[str, Note] = {}
+        #: the loaded states that no operator has got yet
+        self._loaded: GraphState = {}
+        self._restoring = threading.Lock()
 
     def _states(self, meanwhile: Callable[[], object] = int) -> GraphState:
         notes: GraphState = {}
@@ -51,10 +61,9 @@ class OperatorStates:
                 networks.get(network, own)[name] = states
         return msgspec.msgpack.encode((Format.OPERATOR_STATES.version, own, networks))
 
-    def load(self, data: bytes) -> list[str]:
-        """Restore the operators outside of networks. Return the names of those that are not installed.
+    def load(self, data: bytes) -> None:
+        """Keep saved states for `restore` and `attach`.
 
-        :raises WiringError: if a state does not fit its operator
         :raises StoreDamaged: if `dump` did not write the data
         """
         Format.OPERATOR_STATES.check_record(data, "durable.db")
@@ -70,10 +79,35 @@ class OperatorStates:
                 "the saved states of the operators cannot be read", path="durable.db", offset=0
             )
         self._networks.update(networks)
-        return restore_state(self._graph, own)
+        self._loaded = own
+
+    def restore(self) -> bool:
+        """Give the installed operators outside of networks their loaded states, each once. Return whether there were any.
+
+        Any thread may call it.
+
+        :raises WiringError: if a state does not fit its operator
+        :raises SchemaMismatch, DecodeError: if its values cannot be converted to the present schemas
+        """
+        with self._restoring:
+            installed = named_operators(self._graph)
+            names = [name for name in self._loaded if name in installed]
+            for name in names:
+                restore_layers(self._graph, name, installed[name].id, self._loaded[name])
+                del self._loaded[name]
+            return bool(names)
+
+    def drop_unused(self) -> list[str]:
+        """Drop the loaded states that no operator has got. Return their names."""
+        with self._restoring:
+            names = list(self._loaded)
+            self._loaded = {}
+            return names
 
     def attach(self, network: str, note: Note, *, restore: bool) -> list[str]:
-        """Save the installed actors of a network and its note from now on. Returns and raises as `load`.
+        """Save the installed actors of a network and its note from now on. Return the names of the states without an actor.
+
+        Raises as `restore`.
 
         :param restore: first give them the states that were kept
         """

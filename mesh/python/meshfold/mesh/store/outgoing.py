@@ -177,6 +177,20 @@ class DurableShare(Bridge):
         """The number of events that wait to be sealed."""
         return self._queue.tap.pending
 
+    @property
+    def processed_seq(self) -> int:
+        """The number of the last event that the graph has processed."""
+        return self._queue.processed_seq
+
+    @property
+    def lingers(self) -> bool:
+        """Whether its events wait in memory for the route's `delay`."""
+        return self._linger.holds
+
+    def next_stamp(self) -> int:
+        """Return a timestamp for the next batch. Readers tell the runs of a producer apart by it, so it rises even if the clock is set back."""
+        return max(self._me.clock.stamp(), self.outbox.stamp + 1)
+
     def stage(self, events: int, writing: int = 0) -> bool:
         """Seal so many waiting events into `staged`. Return False if that is not possible now."""
         left = events
@@ -194,8 +208,7 @@ class DurableShare(Bridge):
             self.in_cut
             or (len(self.staged) < STAGED_MAX + min(writing, STAGED_MAX) and not self.outbox.is_full)
         ):
-            # Readers tell the runs of a producer apart by their times, so these rise even if the clock is set back.
-            stamp = max(self._me.clock.stamp(), self.outbox.stamp + 1)
+            stamp = self.next_stamp()
             as_draft = not self._log.may_seal(self.route, stamp)
             if as_draft and self.route.shreddable and self._log.policy_sync.hears_voters:
                 # Its keys are on their way, and shredding would not erase the key of a draft.

@@ -56,7 +56,6 @@ if TYPE_CHECKING:
 
 __all__ = ("DurableRoutes",)
 
-FILE: Final = "durable.db"
 #: Live readers never hold a durable route up.
 LIVE_FLOW: Final = FlowPolicy("isolate", None, "none", "queued", "drop_oldest")
 
@@ -86,7 +85,7 @@ class DurableRoutes:
         self.log = log
         self.payloads = payloads
         self.committer = Committer(
-            me.graph, me.clock, records.problems, scope, LocalStore(me.store.restart_state.folder / FILE)
+            me.graph, me.clock, records.problems, scope, LocalStore(me.store.restart_state.database_path)
         )
         self.earlier = EarlierOutboxes(me, scope.child("earlier outboxes"), log, self.committer)
         #: held by the source that publishes, or by whoever pauses all of them
@@ -144,6 +143,7 @@ class DurableRoutes:
             beside,
         )
         self._shares[route.address] = bridge
+        self.committer.state.add_publisher(bridge)
         return bridge
 
     def shared(self, address: str) -> Bridge | None:

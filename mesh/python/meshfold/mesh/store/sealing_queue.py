@@ -61,6 +61,11 @@ class SealingQueue:
         seq = self._published(self._route)
         return seq if seq > self._before_seq else 0
 
+    @property
+    def processed_seq(self) -> int:
+        """The last event that the graph has processed. One that another thread has just published may still wait for its turn."""
+        return self._before_seq + self.counters().offered
+
     def seal(self, events_max: int, stamp: int, *, as_draft: bool) -> int:
         """Seal the next batch as `DurableLog.seal` does, and stage it. Return the number of events that were taken."""
         batch = self.tap.drain(min(events_max, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)

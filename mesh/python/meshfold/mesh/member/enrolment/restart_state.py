@@ -154,6 +154,11 @@ class RestartState:
         return record
 
     @property
+    def database_path(self) -> Path:
+        """The file with the outboxes, the positions of readers, and the state of operators."""
+        return self.folder / "durable.db"
+
+    @property
     def outboxes_path(self) -> Path:
         """The file that exists if the node has noted durable routes whose outboxes each run has to send."""
         return self.folder / "outboxes"

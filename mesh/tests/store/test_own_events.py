@@ -1,0 +1,133 @@
+"""A node that pipes a durable route on which it also publishes counts each of its events once."""
+
+from __future__ import annotations
+
+import asyncio
+
+import meshfold as mf
+import pytest
+from meshfold.mesh.node.apps.runner import App
+from meshfold.testing import SimulatedMesh
+
+READINGS = mf.route("meter/line/readings", int, keep="1d")
+ALL_READINGS = mf.route("{node}/line/readings", int, keep="1d")
+TOTALS = mf.route("meter/line/totals", int, keep="1d")
+
+
+async def meter(node: mf.Node, stop: asyncio.Event) -> None:
+    node.pipe(READINGS).scan(mf.sum_()).into(TOTALS)
+
+
+async def fleet_meter(node: mf.Node, stop: asyncio.Event) -> None:
+    node.pipe(ALL_READINGS).scan(mf.sum_()).into(TOTALS)
+
+
+async def totals(mesh: SimulatedMesh) -> list[int]:
+    await mesh.advance(10)
+    node = mesh.node("meter")
+    assert node is not None
+    status = await mesh.status()
+    assert not status.problems
+    return [event.value for event in await node.history(TOTALS)]
+
+
+async def restarted(mesh: SimulatedMesh, *, kill: bool = False) -> mf.Node:
+    if kill:
+        mesh.kill("meter")
+    return await mesh.restart("meter")
+
+
+@pytest.mark.parametrize("kill", [False, True])
+@pytest.mark.parametrize("app", [meter, fleet_meter])
+async def test_events_of_an_outage_count_once_after_many_offline_restarts(
+    simulated_mesh: SimulatedMesh, app: App, kill: bool
+) -> None:
+    mesh = simulated_mesh
+    node = await mesh.start(("meter", app))
+    await node.publish(READINGS, 1, until="durable")
+    await mesh.advance(5)
+    with mesh.cut("meter"):
+        for _ in range(7):
+            await node.publish(READINGS, 1)
+            await mesh.advance(1)
+            node = await restarted(mesh, kill=kill)
+    await mesh.advance(20)
+    await node.publish(READINGS, 1, until="durable")
+    assert await totals(mesh) == list(range(1, 10))
+
+
+async def test_an_event_that_is_published_while_the_state_is_loaded_meets_that_state(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    async def eager_meter(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(READINGS).scan(mf.sum_()).into(TOTALS)
+        await node.publish(READINGS, 1)
+
+    mesh = simulated_mesh
+    await mesh.start(("meter", eager_meter))
+    for _ in range(2):
+        await mesh.advance(3)
+        await restarted(mesh)
+    assert await totals(mesh) == [1, 2, 3]
+
+
+async def test_a_pipeline_gets_the_events_that_its_node_has_published_before_it(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    async def late_meter(node: mf.Node, stop: asyncio.Event) -> None:
+        await node.publish(READINGS, 1)
+        await asyncio.sleep(0.5)
+        node.pipe(READINGS).scan(mf.sum_()).into(TOTALS)
+
+    mesh = simulated_mesh
+    await mesh.start(("meter", late_meter))
+    await mesh.advance(3)
+    await restarted(mesh)
+    assert await totals(mesh) == [1, 2]
+
+
+async def test_a_rewind_counts_the_events_of_the_present_run(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    node = await mesh.start(meter)
+    for value in (100, 20):
+        await node.publish(READINGS, value, until="durable")
+    await mesh.advance(3)
+    await mesh.command("reader rewind meter pipelines --yes")
+    await mesh.advance(3)
+    await node.publish(READINGS, 3)
+    # A history is sorted by event time.
+    assert await totals(mesh) == [100, 100, 120, 120, 123]
+
+
+async def test_a_window_keeps_the_order_of_events_over_offline_kills(simulated_mesh: SimulatedMesh) -> None:
+    def digits(values: tuple[int, ...]) -> int:
+        return int("".join(map(str, values)))
+
+    async def windowing_meter(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(READINGS).window(3, aggregate=digits, full_only=True).into(TOTALS)
+
+    mesh = simulated_mesh
+    node = await mesh.start(("meter", windowing_meter))
+    with mesh.cut("meter"):
+        for value in (1, 2, 3):
+            await node.publish(READINGS, value)
+            node = await restarted(mesh, kill=True)
+    await mesh.advance(20)
+    assert await totals(mesh) == [123]
+
+
+async def test_events_of_an_earlier_run_are_not_stored_again_when_they_are_read(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    async def observing_meter(node: mf.Node, stop: asyncio.Event) -> None:
+        node.share(READINGS)
+        node.pipe(READINGS).observe(seen.append)
+
+    seen: list[int] = []
+    mesh = simulated_mesh
+    node = await mesh.start(("meter", observing_meter))
+    await node.publish(READINGS, 100, until="durable")
+    node = await restarted(mesh)
+    await node.publish(READINGS, 20, until="durable")
+    assert seen == [100, 100, 20]
+    assert [event.value for event in await node.history(READINGS)] == [100, 20]
