@@ -196,6 +196,8 @@ def _of_dead_letters(report: Report) -> Iterator[Problem]:
                 fix = (
                     f"see `meshfold queue show {row.work}`, then use `queue redrive`, or `queue purge --dead`"
                 )
+            if row.gauges.get("dead_letters_full"):
+                text += "; its dead-letter store is full, so it waits until some are redriven or removed"
             yield Problem(ProblemKind.DEAD_JOBS, report.name, row.work, text, fix)
 
 

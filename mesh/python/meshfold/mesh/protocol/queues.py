@@ -166,7 +166,7 @@ class QueueSnapshot(Record, frozen=True):
     :param dead: the number of dead letters
     :param dead_letters: the newest 100 of them
     :param counters: those of `TaskStatus`, jobs that `expired` or were `redriven`, `cancelled` or `purged`, and
-        `dead_dropped` and `cancellations_dropped`: those that had to make room for newer ones
+        `cancellations_dropped`: those that had to make room for newer ones
     """
 
     name: str

@@ -252,7 +252,9 @@ def _outbox_metrics(reports: list[Report]) -> Iterator[Metric]:
         "meshfold_outbox_unsent_batches", lambda row: row.unsent, "Batches that the broker does not have yet."
     )
     yield each.gauge(
-        "meshfold_outbox_unconfirmed_batches", lambda row: row.unconfirmed, "Batches without an attestation."
+        "meshfold_outbox_unconfirmed_batches",
+        lambda row: row.unconfirmed,
+        "Batches that the voters have not recorded.",
     )
     yield each.counter(
         "meshfold_outbox_refilled_events", lambda row: row.refilled, "Events that the broker had lost."
@@ -274,7 +276,7 @@ def _work_metrics(reports: list[Report]) -> Iterator[Metric]:
     yield works.gauge(
         "meshfold_work_queue_size",
         lambda row: row.gauges,
-        "Jobs, dead letters and consumers of the work queues that run here.",
+        "Jobs, dead letters and consumers of the work that runs here, and 1 if its dead-letter store is full.",
         by="what",
     )
 

@@ -1,6 +1,8 @@
 """The events that a task has given up, and keeps for `redrive`. Each is a part of the state, so it is written only once.
 
 A letter keeps the schema that its event had, and is converted only when it is redriven.
+
+Invariant: no letter is dropped to make room. A task whose store is full takes no new events.
 """
 
 from __future__ import annotations
@@ -8,6 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -22,9 +25,12 @@ __all__ = ("DEAD_BYTES_MAX", "DeadLetters", "Letter", "dead_bytes_within")
 
 DEAD_MAX: Final = 10_000
 DEAD_BYTES_MAX: Final = 4 * 1024 * 1024
+#: What a letter may need besides its payload: a reason, two ids, an address and the event's metadata.
+OVERHEAD_BYTES: Final = 2 * REASON_CHARS_MAX + 256
 _PREFIX: Final = "dead "
 _SCHEMA: Final = "schema "
 _REDRIVEN: Final = "redriven"
+_PAYLOAD_SIZE: Final = attrgetter("payload_size")
 
 
 def dead_bytes_within(state_bytes: int) -> int:
@@ -53,10 +59,11 @@ class Letter(NamedTuple):
 
 
 class DeadLetters:
-    """The newest dead letters of a task, oldest first.
+    """The dead letters of a task, oldest first.
 
     :param routes: those that the task knows
-    :param bytes_max: for all letters. An event above a quarter of it is kept without its payload
+    :param bytes_max: at this size the store is full. The last step may exceed it by a quarter, and a larger event is kept without
+        its payload
     """
 
     def __init__(self, routes: Iterable[Route[Any]], saved: Mapping[str, bytes], bytes_max: int) -> None:
@@ -82,13 +89,26 @@ class DeadLetters:
         return len(self._letters)
 
     @property
+    def is_full(self) -> bool:
+        """Whether the task has to wait. Events that it has already taken can still be added."""
+        return len(self._letters) >= DEAD_MAX or self._size >= self._bytes_max
+
+    def room_for(self, events: Sequence[Event[Any]]) -> int:
+        """Return how many of these events a step may take, in case all of them fail. It is at least one."""
+        room_bytes = self._bytes_max * 5 // 4 - self._size
+        count = min(len(events), room_bytes // OVERHEAD_BYTES)
+        while count > 1 and count * OVERHEAD_BYTES + sum(map(_PAYLOAD_SIZE, events[:count])) > room_bytes:
+            count //= 2
+        return max(1, count)
+
+    @property
     def parts(self) -> dict[str, bytes]:
         """The parts of the state."""
         redriven = {_REDRIVEN: "\n".join(self._redriven).encode()} if self._redriven else {}
         return self._letters | self._schemas | redriven
 
-    def add(self, event: Event[Any], description: bytes, group: str, reason: str) -> int:
-        """Keep an event with the description of its schema. Return how many older ones were dropped for it."""
+    def add(self, event: Event[Any], description: bytes, group: str, reason: str) -> None:
+        """Keep an event with the description of its schema."""
         schema = _SCHEMA + hashlib.sha256(description).hexdigest()[:16]
         self._schemas[schema] = description
         self._uses[schema] += 1
@@ -99,10 +119,6 @@ class DeadLetters:
         self._letters[f"{_PREFIX}{self._number:016}"] = data
         self._size += len(data)
         self._note_number(event.id)
-        before = len(self)
-        while len(self) > DEAD_MAX or self._size > self._bytes_max:
-            self._drop(next(iter(self._letters)))
-        return before - len(self)
 
     def newest(self, count: int, event_id: str | None = None) -> list[Letter]:
         """Return the last letters, or the last of one event."""

@@ -69,7 +69,8 @@ class StepRunner:
         elif piece.action is not None:
             await self._turns.run(partial(self._act, piece.action))
         elif piece.unusable:
-            self._bury(piece.events, piece.description, piece.unusable)
+            events = piece.events[: self._graph.dead.room_for(piece.events)]
+            self._bury(events, piece.description, piece.unusable)
         elif self._graph.task.calls_functions:
             return await self._step(piece.events, commit)
         else:
@@ -89,7 +90,7 @@ class StepRunner:
 
     async def _step(self, waiting: list[Event[Any]], commit: Callable[[], Awaitable[None]]) -> bool:
         graph = self._graph
-        step = self._planner.next(len(waiting))
+        step = self._planner.next(graph.dead.room_for(waiting))
         events = waiting[: step.events]
         self.is_on_trial = step.trial is not None
         graph.head.trial = step.trial

@@ -118,8 +118,7 @@ class Task(ABC):
 
     def bury(self, event: Event[Any], description: bytes, reason: str) -> None:
         """Make a dead letter of an event whose value has the described schema."""
-        if dropped := self._context.dead.add(event, description, "", reason):
-            self._context.counters["dead_dropped"] += dropped
+        self._context.dead.add(event, description, "", reason)
 
     def late_events(self) -> int:
         """Return how many events its operators have dropped as late since it was made."""
@@ -135,7 +134,8 @@ class Task(ABC):
 
     def gauges(self) -> dict[str, int]:
         """Return figures of the present, for the metrics."""
-        return {"dead_letters": len(self._context.dead)}
+        dead = self._context.dead
+        return {"dead_letters": len(dead), "dead_letters_full": int(dead.is_full)}
 
     def committed(self, outputs: list[OutputBatch]) -> None:
         """Note that the last `save` was committed with these outputs."""

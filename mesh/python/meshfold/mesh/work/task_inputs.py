@@ -6,6 +6,7 @@ same batches. An event of an inbox holds several events: there the position is b
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -41,6 +42,8 @@ __all__ = ("TaskInputs",)
 
 #: Batches of which a part is done. There is more than one only if a broker that was refilled has changed their order.
 BEGUN_MAX: Final = 8
+#: Seconds between two checks of a full dead-letter store.
+FULL_S: Final = 0.2
 TOO_LATE: Final = (
     "it was redriven after its window had closed: `meshfold work rewind` computes the windows anew"
 )
@@ -145,6 +148,9 @@ class TaskInputs:
             self._redriven = _Redriven(*redriven, self._graph.task.late_events())
             letter = self._redriven.letter
             return converted_pieces([letter.event], letter.description)[0]
+        if self._graph.dead.is_full:
+            await asyncio.sleep(FULL_S)
+            return None
         if self._in_hand is None:
             anchor = self.follower.position.anchor
             batch = await self.follower.poll(join=True)

@@ -55,7 +55,7 @@ class TaskStatus:
     :param token: the number of that node's fencing token
     :param counters: since the task was first declared. Events that it has `read` and `published`. Only if there are any:
         calls that `failed`; events that were `missed` in the store, `recovered` later, `refused` as invalid, `late` for their window, or had `no_key`;
-        `lost_commits`; dead letters that were `redriven`, `discarded` or made room for newer ones (`dead_dropped`); events
+        `lost_commits`; dead letters that were `redriven` or `discarded`; events
         that were `skipped`; `states_dropped` by `afresh`. The shuffle also has the number of `partitions` that get events
     """
 

@@ -39,7 +39,6 @@ COUNTERS: Final = (
     "no_key",
     "late",
     "expired",
-    "dead_dropped",
     "lost_commits",
     "skipped",
 )

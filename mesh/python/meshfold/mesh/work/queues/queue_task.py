@@ -91,7 +91,8 @@ class QueueTask(Task):
         self._blocks: dict[tuple[int, int], bytes] = {}
         self._answers = QueueAnswers(context.saved)
         self._cancellations = Cancellations(context.saved)
-        self._changes = self._expired = self._result_bytes = 0
+        self._changes = 0, False
+        self._expired = self._result_bytes = 0
         #: jobs that are read before this time are removed
         self._purge_until = 0
         #: set, and replaced, when a consumer may find a job
@@ -222,8 +223,8 @@ class QueueTask(Task):
         self._bury_poisoned()
         if self._entering and (room := self._room) > 0:
             del self._entering[: table.offer(self._entering[:room], now, wall_ns(self._graph))]
-        if table.changes != self._changes:
-            self._changes = table.changes
+        if (changes := (table.changes, self._dead.is_full)) != self._changes:
+            self._changes = changes
             self.changed.set()
             self.changed = asyncio.Event()
         due = table.tick(now)
@@ -249,8 +250,7 @@ class QueueTask(Task):
     def _bury(self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None) -> None:
         """Make a dead letter. If the job has another schema than the poison route, the copy there has no payload."""
         settings = self.settings
-        if dropped := self._dead.add(job, other_schema or settings.jobs.schema.description, group, reason):
-            self._counters["dead_dropped"] += dropped
+        self._dead.add(job, other_schema or settings.jobs.schema.description, group, reason)
         if settings.poison is not None:
             copy = job if other_schema is None else redact(job)
             derive_all(self._graph, settings.poison, [copy], f"{settings.name} poison: {reason}", ())
@@ -296,13 +296,18 @@ class QueueTask(Task):
                 table.release(ticket, 0, False, now)
                 self._members.end(ticket)
         elif (
-            not new and consumer in self._members and table.lease(*consumer, query.count, JOB_BYTES_MAX, now)
+            not new and self._may_lease(consumer) and table.lease(*consumer, query.count, JOB_BYTES_MAX, now)
         ):
             new = [row for row in table.held(*consumer) if row[0] not in tickets]
         while len(jobs := pack_events([row[3] for row in new])) > VALUE_BYTES_MAX:
             del new[len(new) // 2 :]
         leases = [JobLease(ticket, attempt, doubtful) for ticket, attempt, doubtful, _ in new]
         return Leased(incarnation, leases, jobs, sorted(known - tickets), other_schema, mismatch)
+
+    def _may_lease(self, consumer: tuple[str, str]) -> bool:
+        """A job that fails would find no room in a full dead-letter store."""
+        self._bury_poisoned()
+        return consumer in self._members and not self._dead.is_full
 
     def settle(self, query: SettleQuery) -> Settled:
         """Apply outcomes, and publish their results.
@@ -454,11 +459,7 @@ class QueueTask(Task):
 
     def gauges(self) -> dict[str, int]:
         """Return the number of jobs, of dead letters and of consumers."""
-        return {
-            "jobs": self._table.depth,
-            "dead_letters": len(self._dead),
-            "consumers": len(self._members),
-        }
+        return super().gauges() | {"jobs": self._table.depth, "consumers": len(self._members)}
 
     def snapshot(self, node: str) -> QueueSnapshot:
         """Return the present state."""
