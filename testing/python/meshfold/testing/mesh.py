@@ -445,6 +445,23 @@ class SimulatedMesh:
             if isinstance(program, BrokerProgram):
                 program.store.full = bool(program.machine.disk_fillers)
 
+    def cut_power(self, *who: Who, unsynced: Duration = 0) -> None:
+        """Kill processes at the same moment, as a power failure of their host does. Start them again with `launch` or `start`.
+
+        The folders of nodes keep what was written.
+
+        :param unsynced: the broker loses the messages that it has stored within this time, as a server with that `sync_interval` can
+        """
+        programs = [self._program(name) for name in who]
+        unsynced_ns = nanoseconds(seconds_of(unsynced))
+        for name in who:
+            self.kill(name)
+        for program in programs:
+            if isinstance(program, BrokerProgram) and unsynced_ns:
+                self.timeline.add("fault", f"{program.machine.name} loses its last {unsynced_ns / 1e9:g} s")
+                for stream in program.store.streams.values():
+                    stream.truncate(program.machine.wall_ns() - unsynced_ns)
+
     def wipe_broker(self) -> None:
         """Kill the broker, and start it again with an empty disk. Every stored event is gone from it."""
         program = self._program("broker")

@@ -313,6 +313,10 @@ class Prove(Record, frozen=True):
     producer: _Tag
     seq: Count
     after: Count
+    #: if given, the answer is `pending` only if the stream has an entry with this digest there
+    digest: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    #: whether the asker cannot go on until the proof `is_saved`, so that the voters should not wait for their next checkpoint
+    is_urgent: bool = False
 
 
 class Proof(Record, frozen=True):
@@ -325,6 +329,8 @@ class Proof(Record, frozen=True):
     writer: Writer | None = None
     attestation: bytes = b""
     after: int = 0
+    #: whether the control log has counted the attestation. Only then do the voters notice every loss of it, or of its entries
+    is_saved: bool = False
 
 
 class SoughtEntry(Record, frozen=True):

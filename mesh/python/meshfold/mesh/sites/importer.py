@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import itertools
 import os
 from collections.abc import Callable
@@ -21,7 +20,7 @@ from meshfold.mesh.sites.mirror import wrap
 from meshfold.mesh.sites.mirror_space import MirrorSpace
 from meshfold.mesh.sites.rules import Rules
 from meshfold.mesh.store import DurableLog, Origin, Retention, Sections
-from meshfold.mesh.store.entry import EntryHeader, fill_entries, pack
+from meshfold.mesh.store.entry import EntryHeader, fill_entries
 from meshfold.security.voucher import Voucher
 
 __all__ = ("LaneImporter",)
@@ -158,9 +157,9 @@ class LaneImporter:
         log = self._log
         stamp = await log.wait_for_stamp(self.mirror)
         for frames in fill_entries(log.seal(self.mirror, batch, stamp, EntryHeader(0, origin))):
-            seq = await log.store_patiently(self.mirror, frames, declared)
+            seq, digest = await log.store_patiently(self.mirror, frames, declared)
             self._space.stored(sum(map(len, frames)))
-            self._track(seq, hashlib.sha256(pack(frames)).digest())
+            self._track(seq, digest)
 
     def _track(self, seq: int, digest: bytes) -> None:
         entries = self._lane.entries

@@ -1,4 +1,4 @@
-"""`EarlierOutboxes`: sends what earlier runs of a node have left in their outboxes.
+"""`EarlierOutboxes`: sends what earlier runs of a node have left in their outboxes, and refills a store that has lost it.
 
 `Node.publish` shares a route when it is first used, which the next run may never do. So routes that are declared as durable
 are noted on the disk, and all that a replica stores.
@@ -11,6 +11,7 @@ Invariants
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from functools import partial
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ import msgspec
 
 from meshfold.core import Address, Route, Schema
 from meshfold.core.concurrency.scope import Scope
+from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.route import Secrecy
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.this_node import ThisNode
@@ -28,7 +30,7 @@ from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.sqlite import unavailable
-from meshfold.mesh.store.writer import RouteWriter
+from meshfold.mesh.store.writer import IDLE_S, RouteWriter
 
 __all__ = ("EarlierOutboxes",)
 
@@ -53,15 +55,16 @@ class EarlierOutboxes:
         self._scope = scope
         self._log = log
         self._committer = committer
-        #: by address: the routes that this run has shared, and the scopes of those that are sent from here
+        #: by address: the routes that this run has shared, the scopes of those that are kept here, and those with unconfirmed rows
         self._shared: set[str] = set()
-        self._sending: dict[str, Scope] = {}
+        self._kept: dict[str, Scope] = {}
+        self._unconfirmed: set[str] = set()
         self._is_loading = False
         #: held while the mark is written, which several routes may want at once
         self._marking = asyncio.Lock()
 
     def start(self) -> None:
-        """Send the unsent events of all noted routes."""
+        """Keep the events of all noted routes in the store, until they expire."""
         self._is_loading = True
         self._scope.retrying("earlier outboxes", self._load, problem="the outboxes of earlier runs wait")
 
@@ -69,11 +72,53 @@ class EarlierOutboxes:
         for note in await self._committer.store.notes(_PREFIX):
             noted = msgspec.msgpack.decode(note, type=_NotedRoute)
             if noted.address not in self._shared:
-                scope = self._sending[noted.address] = self._scope.child(noted.address)
-                writer = self._writer(scope, noted)
-                scope.defer(writer.save)
-                scope.retrying("outbox", partial(_send, scope, writer))
+                scope = self._kept[noted.address] = self._scope.child(noted.address)
+                self._unconfirmed.add(noted.address)
+                scope.defer(partial(self._unconfirmed.discard, noted.address))
+                scope.retrying("outbox", partial(self._keep, scope, noted))
         self._is_loading = False
+
+    async def _keep(self, scope: Scope, noted: _NotedRoute) -> None:
+        """A writer declares its route, which the program may have given up. So one runs only while the store lacks rows."""
+        has_rows = True
+        while has_rows:
+            sending = scope.child("sending")
+            writer = self._writer(sending, noted)
+            sending.defer(writer.save)
+            try:
+                has_rows = await self._refill_once(writer)
+            finally:
+                await sending.close()
+        scope.close_soon()
+
+    async def _refill_once(self, writer: RouteWriter) -> bool:
+        """Wait until the store lacks rows, and send them. Return False if all rows have expired instead."""
+        outbox = writer.outbox
+        address = writer.route.address
+        await outbox.open()
+        while outbox.confirmed >= outbox.last and not await self._has_lost_data(writer):
+            self._unconfirmed.discard(address)
+            await writer.tidy()
+            if not outbox.size_bytes:
+                return False
+            await asyncio.sleep(IDLE_S)
+        self._unconfirmed.add(address)
+        writer.sender.is_urgent = True
+        writer.start()
+        await outbox.until(lambda: writer.sender.started and outbox.confirmed >= outbox.last)
+        return True
+
+    async def _has_lost_data(self, writer: RouteWriter) -> bool:
+        """Return whether the voters have found a loss since the rows were confirmed, and the route was not purged."""
+        declared = writer.outbox.declared
+        # Without the voters, or without the permission to publish there, nothing could be refilled.
+        if declared is None or not self._log.policy_sync.is_online:
+            return False
+        with contextlib.suppress(MeshfoldError):
+            self._log.require_ownership(writer.route)
+            if await self._log.generation(writer.route) != declared.generation:
+                return await self._log.state(writer.route) is not None
+        return False
 
     def _writer(self, scope: Scope, noted: _NotedRoute) -> RouteWriter:
         schema = Schema.from_description(noted.description)
@@ -84,7 +129,7 @@ class EarlierOutboxes:
     async def hand_over(self, route: Route[Any], options: ShareOptions) -> None:
         """Leave an outbox to the bridge of its route. Note the route if the next run may not share it. Raises as `LocalStore`."""
         self._shared.add(route.address)
-        if (scope := self._sending.pop(route.address, None)) is not None:
+        if (scope := self._kept.pop(route.address, None)) is not None:
             await scope.close()
         is_replica = member_of(self._me.name) != self._me.name
         if (route.is_durable or is_replica) and options.token is None:
@@ -115,15 +160,4 @@ class EarlierOutboxes:
 
     async def wait_until_sent(self) -> None:
         """Return when the broker has all events that `start` has found, and the voters have confirmed that."""
-        await poll_until(
-            lambda: not self._is_loading and all(scope.closed for scope in self._sending.values())
-        )
-
-
-async def _send(scope: Scope, writer: RouteWriter) -> None:
-    outbox = writer.outbox
-    await outbox.open()
-    if outbox.sent < outbox.last:
-        writer.start()
-        await outbox.until(lambda: outbox.confirmed >= outbox.last)
-    scope.close_soon()
+        await poll_until(lambda: not self._is_loading and not self._unconfirmed)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -68,6 +69,7 @@ from meshfold.mesh.store.entry import EntryHeader, Origin, Sealable, events_in, 
 from meshfold.mesh.store.entry_reader import RETRY_S, EntryReader
 from meshfold.mesh.store.follower import Follower, MeshBatches
 from meshfold.mesh.store.jetstream import JetStream
+from meshfold.mesh.store.last_entries import LastEntries
 from meshfold.mesh.store.opening import StoredOpener
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
@@ -95,6 +97,15 @@ DECLARING_MAX: Final = 16
 ENTRY_OVERHEAD_BYTES: Final = 384
 
 _log = get_logger("meshfold.mesh")
+
+
+@dataclass
+class _KnownGeneration:
+    """The last answer of the voters, which all routes share."""
+
+    text: str = ""
+    asked_ms: int = -GENERATION_MS
+    asking: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class DurableLog:
@@ -125,6 +136,8 @@ class DurableLog:
         self.current_keys = CurrentKeys(me, sealing, earlier_keys)
         self.jetstream = JetStream(me, connection)
         self.proofs = Proofs(me.clock, trust.directory, trust.book, trust.starts, voters)
+        #: of `append`
+        self.last_entries = LastEntries(self.jetstream, self.proofs, me.identity.tag)
         self.opener = StoredOpener(
             me,
             trust,
@@ -138,8 +151,7 @@ class DurableLog:
         self._sites = SiteFrames(trust.directory, sealing, Vouchers(voters))
         #: the last query `durable_declare` of each route, and its answer
         self._declared: dict[str, tuple[Declare, Declared]] = {}
-        self._generation = "", -GENERATION_MS
-        self._asking = asyncio.Lock()
+        self._generation = _KnownGeneration()
         self._declaring = asyncio.Semaphore(DECLARING_MAX)
         self._timeouts = 0
         #: that of this node, and in a link's node one for each site
@@ -202,7 +214,8 @@ class DurableLog:
         if query.route not in self._declared:
             _warn_of_other_retention(query, declared)
         self._declared[query.route] = query, declared
-        self._generation = declared.generation, self._me.clock.mono_ms()
+        self._generation.text = declared.generation
+        self._generation.asked_ms = self._me.clock.mono_ms()
         return declared
 
     def _is_declared(self, route: Route[Any]) -> bool:
@@ -320,11 +333,11 @@ class DurableLog:
 
     async def store_patiently(
         self, route: Route[Any], frames: Sequence[bytes], declared: Declared, subject: str = ""
-    ) -> int:
-        """Try until the broker takes frames as one entry, or refuses them. Return its number. Raises as `store`."""
+    ) -> tuple[int, bytes]:
+        """Try until the broker takes frames as one entry, or refuses them. Returns and raises as `store`."""
         while True:
             try:
-                return (await self.store(route, pack(frames), events_in(frames), declared, subject))[0]
+                return await self.store(route, pack(frames), events_in(frames), declared, subject)
             except MeshfoldError as error:
                 if not error.retryable or error.fields.get("because") in ("full", "closed"):
                     raise
@@ -335,7 +348,7 @@ class DurableLog:
     ) -> int:
         """Seal and store a batch. Return the number of its first entry when the broker has acknowledged all of it.
 
-        It tries until it is cancelled. No copy is kept: see `generation`. The payload section must not be empty.
+        It tries until it is cancelled. No copy is kept: see `generation` and `last_entries`. The payload section must not be empty.
 
         :param origin: the producer of the events, if that is not this node
         :param token: a fencing token for the readers
@@ -352,8 +365,12 @@ class DurableLog:
         entries = list(fill_entries(self.seal(route, batch, stamp, EntryHeader(token, origin))))
         if len(entries) > 1:
             await self.require_room(route, [sum(len(frame) + 4 for frame in frames) for frames in entries])
+        numbers: list[int] = []
         try:
-            numbers = [await self.store_patiently(route, frames, declared) for frames in entries]
+            for frames in entries:
+                seq, digest = await self.store_patiently(route, frames, declared)
+                self.last_entries.add(route, seq, digest)
+                numbers.append(seq)
         except StoreDamaged:
             with contextlib.suppress(MeshfoldError):
                 await self._declare(query)
@@ -440,14 +457,16 @@ class DurableLog:
 
     async def generation(self, route: Route[Any]) -> str:
         """Return a text that changes when the voters find that the broker has lost data. Raises as `VoterClient.ask`."""
-        async with self._asking:
+        known = self._generation
+        async with known.asking:
             now_ms = self._me.clock.mono_ms()
-            if now_ms - self._generation[1] >= GENERATION_MS:
+            if now_ms - known.asked_ms >= GENERATION_MS:
                 answer = await self._voters.ask(DURABLE_GENERATION, AskGeneration(route.address))
-                self._generation = answer.generation, now_ms
+                known.text = answer.generation
+                known.asked_ms = now_ms
                 if answer.quota is not None:
                     self._allowance(route.address).learn(answer.quota)
-            return self._generation[0]
+            return known.text
 
     async def trim(
         self, route: Route[Any], before_seq: int, generation: str | None = None, mark: int = 0

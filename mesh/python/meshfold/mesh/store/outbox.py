@@ -1,6 +1,6 @@
 """`Outbox`: the sealed batches of one route at their producer.
 
-A row is written to the disk, sent, and confirmed by an attestation. Only then may it be evicted. It stays as long as the route's
+A row is written to the disk, sent, and confirmed by an attestation that the control log has counted. Only then may it be evicted. It stays as long as the route's
 retention and the outbox's size allow, so that a broker which loses data can be refilled.
 """
 
@@ -29,7 +29,7 @@ RECENT_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Receipts that are saved. After a restart the rows of the others are sent again.
 RECEIPTS_SAVED_MAX: Final = 4096
 #: Progress of more rows is saved at once.
-UNSAVED_ROWS_MAX: Final = 8
+UNSAVED_ROWS_MAX: Final = 40
 #: Unsent rows are a backlog if the oldest has waited so long.
 BACKLOG_MS: Final = 2000
 #: Seconds that resealed rows wait for the disk.
@@ -138,6 +138,11 @@ class Outbox:
     def is_full(self) -> bool:
         """Whether it takes no more events."""
         return self.size_bytes >= self.limit_bytes
+
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether it has used half of the room that eviction keeps free."""
+        return self.size_bytes >= self.limit_bytes * 7 // 8
 
     def notify(self) -> None:
         """Wake those calls of `until` whose conditions are true."""

@@ -32,7 +32,7 @@ from meshfold.security import Grant, GrantBook, Identity
 from meshfold.security.starts import StartBook
 from meshfold.security.stored import Attestation
 
-__all__ = ("Proofs", "learn_writer")
+__all__ = ("Proofs", "attested_by", "learn_writer")
 
 #: Seconds between two queries for an attestation that is not there yet.
 PENDING_S: Final = 0.25
@@ -49,6 +49,11 @@ def learn_writer(clock: HybridClock, directory: Directory, book: GrantBook, writ
     with contextlib.suppress(FrameRejected):
         return directory.admit(writer.identity)
     return identity
+
+
+def attested_by(proof: Proof) -> frozenset[bytes]:
+    """Return the digests of the entries that a proof names."""
+    return Attestation.parse(proof.attestation).digests if proof.result == "found" else frozenset()
 
 
 class Proofs:
@@ -77,11 +82,19 @@ class Proofs:
         if len(self._writers) > WRITERS_MAX:
             self._writers.popitem(last=False)
 
-    async def search(self, address: Address, writer: bytes, seq: int) -> Proof:
-        """Ask the voters for the attestation of an entry. Raises as `VoterClient.ask`."""
+    async def is_stored(self, address: Address, writer: bytes, seq: int, digest: bytes) -> bool:
+        """Return whether the broker still has an entry that it has acknowledged, or the entry has expired. Raises as `search`."""
+        proof = await self.search(address, writer, seq, digest=digest)
+        return digest in attested_by(proof) or proof.result in ("pending", "expired")
+
+    async def search(
+        self, address: Address, writer: bytes, seq: int, *, digest: bytes = b"", is_urgent: bool = False
+    ) -> Proof:
+        """Ask the voters for the attestation of an entry. See `Prove` for the options. Raises as `VoterClient.ask`."""
         proof = Proof("more", after=seq)
         while proof.result == "more":
-            proof = await self._voters.ask(DURABLE_PROVE, Prove(address.text, writer, seq, proof.after))
+            query = Prove(address.text, writer, seq, proof.after, digest, is_urgent)
+            proof = await self._voters.ask(DURABLE_PROVE, query)
         if proof.writer is not None:
             self.learn(proof.writer)
         return proof

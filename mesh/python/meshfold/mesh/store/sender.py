@@ -27,8 +27,8 @@ from meshfold.mesh.store.entry_reader import RETRY_S
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.outbox import BrokerReceipt, Outbox
 from meshfold.mesh.store.position import Position
+from meshfold.mesh.store.proofs import attested_by
 from meshfold.mesh.store.row_log import Row
-from meshfold.security.stored import Attestation
 
 __all__ = ("OutboxSender",)
 
@@ -37,6 +37,8 @@ VERIFY_S: Final = 3.0
 VERIFY_S_MIN: Final = 0.3
 #: Seconds before the next attempt after a refusal.
 REFUSED_S: Final = 1.0
+#: Seconds before the voters are asked again whether they have saved an attestation.
+UNSAVED_S: Final = 2.0
 #: A refill compares the entries from this long before the oldest row. With a clock that is further off, some are stored twice.
 CLOCK_SLACK_MS: Final = 3_600_000
 
@@ -87,6 +89,9 @@ class OutboxSender:
         self._key_epochs: tuple[int, ...] = ()
         #: events that were stored again because the broker had lost them
         self.refilled = 0
+        #: whether somebody waits for the confirmation of the rows
+        self.is_urgent = False
+        self._prove_at = 0.0
 
     def verify_soon(self) -> None:
         """Declare the route again before the next entry."""
@@ -137,19 +142,21 @@ class OutboxSender:
     async def _verify(self) -> None:
         outbox = self._outbox
         outages = self._log.jetstream.outages
-        # A restarted server may have lost entries that the voters have not counted yet.
-        self._unconfirmed |= self._verified is not None and self._answered
+        # A restarted server may have lost entries that the voters have not counted, or have forgotten in the same power failure.
+        may_lack_entries = not self.started or (self._verified is not None and self._answered)
         is_admitted = outbox.declared is not None and outbox.declared.schema_id == self._route.schema.id
         needs_voters = not is_admitted or self._damaged
         try:
             async with asyncio.timeout(None if needs_voters else self._verify_s()):
                 declared = await self._declare()
+                may_lack_entries = not await self._has_last_entry()
         except (TimeoutError, StoreUnavailable, *TRANSIENT) as error:
             if needs_voters or (
                 isinstance(error, StoreUnavailable) and error.fields.get("because") == "full"
             ):
                 raise
             declared = None
+        self._unconfirmed |= may_lack_entries
         if declared is not None:
             self._key_epochs = declared.key_epochs
         if declared and outbox.declared and declared.generation != outbox.declared.generation:
@@ -162,6 +169,12 @@ class OutboxSender:
         self._verified = outages
         self._answered = declared is not None
         self._unconfirmed = self._damaged = False
+
+    async def _has_last_entry(self) -> bool:
+        """Return whether the stream has the last unconfirmed entry. A power failure takes the newest ones."""
+        last = next((receipt for receipt in reversed(self._outbox.receipts) if receipt.seq), None)
+        proofs = self._log.proofs
+        return last is None or await proofs.is_stored(self._route.addr, self._writer, last.seq, last.digest)
 
     async def _send(self) -> None:
         outbox = self._outbox
@@ -259,7 +272,6 @@ class OutboxSender:
     async def confirm(self) -> None:
         """Look for attestations of the rows that were sent, and for a new generation. Raises as `VoterClient.ask`."""
         outbox = self._outbox
-        receipts = self._outbox.receipts
         if outbox.declared is None or self._must_verify():
             outbox.notify()
             return
@@ -272,20 +284,28 @@ class OutboxSender:
                     raise
         if await self._log.generation(self._route) != outbox.declared.generation or not self._answered:
             self.verify_soon()
-        while receipts and not self._must_verify():
+        await self._confirm_receipts()
+        outbox.notify()
+
+    async def _confirm_receipts(self) -> None:
+        outbox = self._outbox
+        receipts = outbox.receipts
+        now = asyncio.get_running_loop().time
+        is_urgent = self.is_urgent or outbox.is_nearly_full
+        while receipts and not self._must_verify() and (is_urgent or now() >= self._prove_at):
             oldest = receipts[0]
-            proof = await self._log.proofs.search(self._route.addr, self._writer, oldest.seq)
+            proof = await self._log.proofs.search(
+                self._route.addr, self._writer, oldest.seq, is_urgent=is_urgent
+            )
             if self._must_verify() or not receipts or receipts[0] is not oldest or proof.result == "pending":
                 break
-            digests = (
-                Attestation.parse(proof.attestation).digests
-                if proof.result == "found"
-                else frozenset[bytes]()
-            )
+            digests = attested_by(proof)
+            if oldest.digest in digests and not proof.is_saved:
+                self._prove_at = now() + UNSAVED_S
+                break
             expired_seq = proof.after if proof.result == "expired" else 0
             while receipts and (receipts[0].digest in digests or receipts[0].seq <= expired_seq):
                 outbox.confirmed = receipts.popleft().number
             if receipts and receipts[0] is oldest:
                 self._unconfirmed = True
                 self.verify_soon()
-        outbox.notify()

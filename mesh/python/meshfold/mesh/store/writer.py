@@ -145,13 +145,14 @@ class RouteWriter:
             await self._scope.attempt(
                 "confirming", self.sender.confirm, problem=f"confirmation of {self.route.text}"
             )
-            await self._scope.attempt("outbox", self._tidy, problem=f"outbox of {self.route.text}")
+            await self._scope.attempt("outbox", self.tidy, problem=f"outbox of {self.route.text}")
             if why := self.sender.obstacle or (outbox.is_full and "its outbox is full"):
                 self._scope.report("sending", f"{self.route.text} is not stored: {why}")
             else:
                 self._scope.clear("sending")
 
-    async def _tidy(self) -> None:
+    async def tidy(self) -> None:
+        """Delete the rows that are no longer needed, and save the progress. Raises as `LocalStore`."""
         await self._evict(may_wait=True)
         await self.outbox.save(may_wait=True)
 

@@ -208,22 +208,27 @@ class Candidacy:
             graph = await asyncio.to_thread(
                 TaskGraph, spec, head, journal.state.joined(), self._me.clock.physical, self._counters_of
             )
-            again = graph.task.store_lost() if head.generation != generation else []
+            again = (
+                graph.task.store_lost()
+                if head.generation != generation or self._standby.has_lost_entries
+                else []
+            )
             head.generation = generation
             async with graph.graph, log.follow(spec.inputs, head.position_in(spec.inputs)) as follower:
                 self._standby.memory = journal.state
                 inputs = TaskInputs(spec, log, follower, graph, self._me.clock, self._records.refusals.reject)
                 runner = StepRunner(self._scope, self._turns, graph, inputs, self._judge_trial(head, journal))
-                self.term = Term(
+                term = self.term = Term(
                     self._me, self._keyring, log, lease, journal, graph, inputs, runner, self._outputs
                 )
                 self._missed_before = graph.counters["missed"]
                 self._started()
                 try:
                     with self._records.recorder.including(graph.graph):
-                        await self.term.run(again)
+                        await term.run(again)
                 finally:
                     self._last_term = journal.state.number, ""
+                    self._standby.has_lost_entries = term.has_lost_entries
                     await inputs.close()
 
     def _judge_trial(self, head: TaskHead, journal: TaskJournal) -> str:

@@ -70,6 +70,8 @@ class Term:
         self._room = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
         self._ended = False
+        #: whether it has ended because the broker had lost its entries
+        self.has_lost_entries = False
         #: when the next commit is due, by the clock of the event loop; None if nothing has changed
         self._commit_at: float | None = 0.0
         #: the bytes of inputs that the last commit has
@@ -278,5 +280,7 @@ class Term:
                 self._commit_in(0.0)
             await asyncio.sleep(CHECK_S)
             with contextlib.suppress(*TRANSIENT, StoreUnavailable):
-                if await self._log.generation(route) != self.state.head.generation:
+                for written in (route, *self.spec.outputs):
+                    self.has_lost_entries |= await self._log.last_entries.were_lost(written)
+                if self.has_lost_entries or await self._log.generation(route) != self.state.head.generation:
                     return

@@ -1,6 +1,6 @@
 """`BrokerStore`: what a server has on its disk.
 
-A *store* has *streams*, and a stream has numbered *messages*. A number is never used twice. Nothing here refers to a
+A *store* has *streams*, and a stream has numbered *messages*. A number is used twice only after `truncate`. Nothing here refers to a
 broker or an event loop, and each change is complete when its call returns. So a broker may be killed between any two callbacks.
 """
 
@@ -113,6 +113,14 @@ class Stream:
         for seq in reversed(doomed):
             self.remove(seq)
         return len(doomed)
+
+    def truncate(self, since_ns: int) -> None:
+        """Lose the messages that were stored at this time or later, as if they had never come. Their numbers are used again."""
+        first = self.seq_at(since_ns)
+        for seq in reversed(self._numbers[bisect_left(self._numbers, first) :]):
+            self.remove(seq)
+        self._ids = {message_id: known for message_id, known in self._ids.items() if known[0] < first}
+        self.last_seq = first - 1
 
     def counts(self, pattern: bytes) -> dict[bytes, int]:
         """Return how many messages each matching subject has."""

@@ -363,7 +363,7 @@ class StoreHandlers:
         for entry in query.entries:
             if entry.route not in lost and await ledger.lacks(entry.route, entry.seq, entry.digest):
                 lost.append(entry.route)
-        return Checked(head.generation, lost, counted.seq, head.counted.seq)
+        return Checked(head.generation, lost, counted.seq, ledger.saved_seq)
 
     async def prove(self, sender: Identity, query: Prove) -> Proof:
         """Answer `durable_prove`: the writer of an entry, and the attestation that should name it."""
@@ -396,12 +396,16 @@ class StoreHandlers:
                 if attestation.first_seq > query.seq:
                     break
                 if attestation.last_seq >= query.seq:
-                    return Proof("found", attestation=attestation.raw)
+                    is_saved = message.seq <= ledger.saved_seq
+                    self._keeper.is_save_due |= query.is_urgent and not is_saved
+                    return Proof("found", attestation=attestation.raw, is_saved=is_saved)
         else:
             return Proof("more", after=after)
         if query.seq < (floor_seq := ledger.usage(address.text).floor_seq):
             return Proof("expired", after=floor_seq - 1)
         pending = signed < query.seq <= (await self._stream.info(name)).state.last_seq
+        if pending and query.digest:
+            pending = not await ledger.lacks(address.text, query.seq, query.digest)
         return Proof("pending" if pending else "none")
 
     async def trim(self, sender: Identity, query: Trim) -> Trimmed:

@@ -66,6 +66,8 @@ class StreamKeeper:
         self._lock = asyncio.Lock()
         self._checking = asyncio.Lock()
         self._opened = asyncio.Event()
+        #: whether a writer waits for the ledger to be saved
+        self.is_save_due = False
 
     @property
     def current(self) -> Ledger | None:
@@ -214,7 +216,8 @@ class StreamKeeper:
                     broker_ns = (await self._stream.info(ledger.head.stream)).now_ns
                     await ledger.expire(set(ledger.routes), min(broker_ns, self._me.clock.now_ms() * 10**6))
                 await ledger.settle()
-                if check:
+                if check or self.is_save_due:
+                    self.is_save_due = False
                     await ledger.save()
             self._records.problems.clear(PROBLEM)
         except MeshfoldError as error:

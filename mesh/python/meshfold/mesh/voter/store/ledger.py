@@ -95,6 +95,12 @@ class Ledger:
         #: whether the stream has entries that cannot be read
         self.damaged = False
 
+    @property
+    def saved_seq(self) -> int:
+        """The last message that the control log has counted. The next leader notices a loss only up to here."""
+        head = self._catalog.head()
+        return head.counted.seq if head is not None and head.generation == self.head.generation else 0
+
     def usage(self, address: str) -> RouteUsage:
         """The usage of a route."""
         return self._usages.of(address)

@@ -1,0 +1,108 @@
+"""Server, voter and producer lose power together, and the server loses what it has not synced."""
+
+from __future__ import annotations
+
+import asyncio
+
+import meshfold as mf
+import pytest
+from meshfold.testing import SimulatedMesh
+from simulated_work import NUMBERS, RESULTS, Plant
+
+READINGS = mf.route("meter/line/readings", int, keep="1d")
+HOST = ("broker", "hub", "meter")
+
+
+async def stored(mesh: SimulatedMesh) -> list[int]:
+    """Return the events as a new reader gets them."""
+    seen: list[int] = []
+
+    async def reader(node: mf.Node, stop: asyncio.Event) -> None:
+        node.on(READINGS)(seen.append)
+
+    await mesh.advance(15)
+    await mesh.start(reader)
+    await mesh.advance(2)
+    assert not (await mesh.status()).problems
+    return seen
+
+
+@pytest.mark.parametrize("publishes_again", [True, False])
+@pytest.mark.parametrize("count", [25, 32, 39])
+async def test_the_outbox_refills_what_the_server_had_not_synced(
+    simulated_mesh: SimulatedMesh, count: int, publishes_again: bool
+) -> None:
+    """The counts put the failure at different times between two checkpoints of the voter."""
+    mesh = simulated_mesh
+    meter = await mesh.start("meter")
+    for number in range(count):
+        await meter.publish(READINGS, number, until="durable")
+        await mesh.advance(0.25)
+    mesh.cut_power(*HOST, unsynced=3)
+    await mesh.restart("broker")
+    await mesh.start("hub")
+    meter = await mesh.start("meter")
+    if publishes_again:
+        await meter.publish(READINGS, count)
+    assert await stored(mesh) == list(range(count + publishes_again))
+
+
+async def test_a_route_on_which_only_an_earlier_run_has_published_is_refilled(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    meter = await mesh.start("meter")
+    await meter.publish(READINGS, 1)
+    await mesh.advance(15)
+    await mesh.restart("meter")
+    await mesh.advance(5)
+    mesh.wipe_broker()
+    assert await stored(mesh) == [1]
+
+
+async def test_a_restart_stores_nothing_twice(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    meter = await mesh.start("meter")
+    await meter.publish(READINGS, 1, until="durable")
+    await mesh.restart("broker")
+    await meter.publish(READINGS, 2, until="durable")
+    meter = await mesh.restart("meter")
+    await meter.publish(READINGS, 3, until="durable")
+    assert meter.share(READINGS).counters["entries"] == 1
+    assert await stored(mesh) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("partitions", [0, 2])
+@pytest.mark.parametrize("count", [25, 36])
+async def test_work_on_another_host_stores_its_state_and_results_again(
+    simulated_mesh: SimulatedMesh, count: int, partitions: int
+) -> None:
+    """It keeps its lease, and the voter has forgotten the lost messages too. Later another worker takes over."""
+
+    def build(graph: mf.Graph) -> None:
+        graph.pipe(NUMBERS).scan(mf.sum_()).into(RESULTS)
+
+    def declare(node: mf.Node) -> object:
+        if partitions:
+            return node.partitioned(
+                "sums", route=NUMBERS, by=lambda _: "all", partitions=partitions, lease=20
+            )(build)
+        return node.singleton("sums", lease=20)(build)
+
+    mesh = simulated_mesh
+    plant = await Plant.start(mesh)
+    await plant.workers(declare)
+    for _ in range(count):
+        await plant.store([1])
+        await mesh.advance(0.25)
+    mesh.cut_power("broker", "hub", unsynced=3)
+    await mesh.restart("broker")
+    await mesh.start("hub")
+    await plant.store([1])
+    await plant.has(list(range(1, count + 2)))
+    await mesh.advance(6)
+    mesh.kill("w1")
+    await mesh.start(("w2", lambda node, stop: asyncio.sleep(0, declare(node))))
+    await plant.store([1])
+    await plant.has(list(range(1, count + 3)), within=60)
+    assert [event.value for event in await plant.source.history(RESULTS)] == plant.results
