@@ -1,21 +1,26 @@
-"""The app of a gateway: it publishes what its sensor weighs. The first one also has the device with the setpoint."""
+"""The app of a gateway: it publishes what its sensor weighs.
+
+The first one also has the device with the setpoint, and a pipeline over the readings of all gateways, including its own.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from meshfold.consensus import Fence
+from meshfold.core import Route
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Bridge, Node
 
-from testing.tests.life.model.history import Reading, Written
-from testing.tests.life.records import READINGS, SETPOINT, Setpoint, reading_of
+from testing.tests.life.model.history import PIPELINE, Reading, Written
+from testing.tests.life.records import READINGS, SETPOINT, Setpoint, Totals, add_up, reading_of, results_of
 from testing.tests.life.world import CONTROL, KILNS, POLL_S, World
 
 DEVICE_AT: Final = "gw-1"
+PIPELINE_AT: Final = "gw-1"
 #: Seconds between two readings.
 TICK_S: Final = 2.0
 KEEP_BYTES: Final = 16 << 20
@@ -47,9 +52,15 @@ class Gateway:
         if self._name == DEVICE_AT and CONTROL in self._world.layout.parts:
             self._node.graph.writes.bind(SETPOINT).device(self._apply)
             self._node.share(SETPOINT.request, fence=Fence(self._folder / "fence", election=CONTROL))
+        if self._name == PIPELINE_AT and PIPELINE in self._world.layout.parts:
+            totals = self._node.pipe(self._durable(self._route)).scan(add_up, Totals({}), with_result=True)
+            totals.into(self._durable(results_of(PIPELINE)), name="totals")
         await first_of(
             stop.wait(), self._weigh(), self._confirm(bridge, "queued"), self._confirm(bridge, "durable")
         )
+
+    def _durable(self, route: Route[Any]) -> Route[Any]:
+        return Route(route.addr, route.schema, contract="at_least_once", keep=self._release.keep)
 
     def _apply(self, setpoint: Setpoint) -> Setpoint:
         world = self._world

@@ -8,7 +8,7 @@ from random import Random
 from typing import Final
 
 from testing.tests.life.actions.table import Action
-from testing.tests.life.model.history import QUEUE, SITE, SUMMARIES, TABLE, TOTALS
+from testing.tests.life.model.history import FILE, PIPELINE, QUEUE, SITE, SUMMARIES, TABLE, TOTALS
 from testing.tests.life.world import CONTROL, Layout
 
 #: The shares of lives with the whole plant, with three voters beyond those, and with a second site. The others get what their
@@ -17,6 +17,7 @@ WHOLE: Final = 0.2
 WITH_VOTERS: Final = 0.15
 WITH_SITE: Final = 0.1
 _WORKS: Final = (SUMMARIES, TOTALS, QUEUE, CONTROL)
+_OTHERS: Final = (TABLE, PIPELINE, FILE)
 
 
 @dataclass(frozen=True)
@@ -63,7 +64,9 @@ def _draw_layout(seed: int, actions: Sequence[Action]) -> Layout:
     dice = Random(f"layout {seed}")
     is_whole = dice.random() < WHOLE
     parts = [part for action in actions for part in action.needs]
-    parts += (TABLE, *_WORKS) if is_whole else (dice.choice(_WORKS), dice.choice((TABLE, TABLE, *_WORKS)))
+    parts += (
+        (*_OTHERS, *_WORKS) if is_whole else (dice.choice(_WORKS), dice.choice((TABLE, *_OTHERS, *_WORKS)))
+    )
     if dice.random() < WITH_SITE:
         parts.append(SITE)
     has_voters = is_whole or dice.random() < WITH_VOTERS or any(action.needs_voters for action in actions)

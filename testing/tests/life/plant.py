@@ -19,8 +19,11 @@ from meshfold.mesh import Node
 from meshfold.testing import CommandFailed, SimulatedMesh
 
 from testing.tests.life.gateway import Gateway
+from testing.tests.life.line_pc import LINE_PC, gateway_file, line_pc
+from testing.tests.life.model.delivery import not_stored
 from testing.tests.life.model.history import (
     EVERYONE,
+    FILE,
     QUEUE,
     SITE,
     SUMMARIES,
@@ -77,6 +80,7 @@ class Plant:
         #: the software that a new node gets
         self.release = layout.release
         self.other_site: SimulatedMesh | None = None
+        self.gateway_file = mesh.root_key.with_name("line.toml")
         self._barred_writers: set[str] = set()
         self._applying = asyncio.Lock()
         self._switched_on: dict[str, None] = dict.fromkeys(self.voters)
@@ -86,7 +90,7 @@ class Plant:
     @property
     def apps(self) -> list[str]:
         """The nodes with the plant's software."""
-        return [*self.gateways, *self.workers, OFFICE]
+        return [*self.gateways, *self.workers, OFFICE, *[LINE_PC] * (FILE in self.history.consumers)]
 
     # Building
 
@@ -97,6 +101,9 @@ class Plant:
             OFFICE: partial(office, self.world),
             **dict.fromkeys(self.workers, self._worker),
         }
+        if FILE in layout.parts:
+            self.gateway_file.write_text(gateway_file())
+            apps[LINE_PC] = partial(line_pc, self.world, self.gateway_file)
         for name in self.workers:
             self.note_right(name, "write", held=True)
         await self._join(apps, ("read", "lead"))
@@ -292,6 +299,16 @@ class Plant:
             await self.mesh.command(f"work discard {work} --yes")
         if QUEUE in self.history.consumers:
             await self.mesh.command(f"queue purge {QUEUE} --dead --yes")
+
+    async def look_at_store(self) -> None:
+        """Note which readings a new reader gets. The gateways have as long to refill the store as any part has to catch up."""
+        while True:
+            if (node := self.mesh.node(OFFICE)) is not None:
+                events = await node.history(READINGS[self.world.releases[OFFICE].schema])
+                self.history.stored = {event.value.number for event in events}
+            if not not_stored(self.history) or self.mesh.elapsed_s > self.history.calm_since + CATCH_UP_S:
+                return
+            await self.mesh.advance(STATUS_S)
 
     async def measure(self, repeated: str, *, quiet: bool = False) -> None:
         """Note the sizes after one repetition of something. See `sizes.measure` for `quiet`."""

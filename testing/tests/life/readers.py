@@ -16,6 +16,7 @@ from testing.tests.life import records
 from testing.tests.life.gateway import KEEP_BYTES
 from testing.tests.life.model.history import (
     ALARMS,
+    PIPELINE,
     QUEUE,
     SITE,
     SUMMARIES,
@@ -32,7 +33,7 @@ from testing.tests.life.world import POLL_S, World
 async def office(world: World, node: Node, stop: asyncio.Event) -> None:
     parts = world.layout.parts
     loops = []
-    for consumer in (SUMMARIES, ALARMS, TOTALS, QUEUE):
+    for consumer in (SUMMARIES, ALARMS, TOTALS, QUEUE, PIPELINE):
         if consumer in parts:
             node.graph.observe(results_of(consumer), partial(_note_result, world, consumer))
             node.read(results_of(consumer), name=consumer)

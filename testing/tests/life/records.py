@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
 from meshfold.core import Route, Schema, WriteBinding, route
@@ -103,6 +103,11 @@ LIMITS: Final = route(LINE, "kiln", "limit", schema=Schema.of(Limit, name="limit
 SETPOINT: Final = WriteBinding.logical(LINE, "kiln", "setpoint", schema=Schema.of(Setpoint, name="setpoint"))
 COUNTS: Final = route(LINE, "results", "counts", layer="internal", schema=Schema.int())
 UNJOINED: Final = route(LINE, "results", "unjoined", layer="internal", schema=_RESULT)
+
+
+def add_up(totals: Totals, reading: Reading) -> tuple[Totals, Result]:
+    total = totals.grams.get(reading.kiln, 0) + reading.grams
+    return replace(totals, grams={**totals.grams, reading.kiln: total}), Result(reading.number, total)
 
 
 def results_of(consumer: str) -> Route[Result]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 
-from testing.tests.life.model.history import QUEUE, SUMMARIES, TOTALS
+from testing.tests.life.gateway import PIPELINE_AT
+from testing.tests.life.model.history import PIPELINE, QUEUE, SUMMARIES, TOTALS
 from testing.tests.life.records import LINE
 from testing.tests.life.world import CONTROL
 
@@ -19,6 +20,10 @@ def plant_rules(writers: Iterable[str] = ("worker-*",)) -> str:
 [roles.gateway]
 publishes = ["{LINE}/kiln/reading"]
 serves = ["{LINE}/kiln/setpoint"]
+
+[roles.pipeline]
+reads = ["{LINE}/kiln/reading"]
+publishes = ["{LINE}/results/{PIPELINE}"]
 
 [roles.worker]
 reads = ["*/kiln/reading", "{LINE}/kiln/limit"]
@@ -38,6 +43,7 @@ reads = ["*/kiln/reading"]
 
 [nodes]
 gateway = ["gw-*", "script-*"]
+pipeline = ["{PIPELINE_AT}"]
 worker = ["worker-*"]
 writer = {json.dumps(list(writers))}
 office = ["office"]

@@ -12,6 +12,7 @@ from meshfold.core.concurrency.tasks import all_of, first_of
 from meshfold.testing import SimulatedMesh, simulate
 
 from testing.tests.life.actions.table import Action
+from testing.tests.life.line_pc import installed_connectors
 from testing.tests.life.model.history import Crash
 from testing.tests.life.model.judge import judge
 from testing.tests.life.model.recovery import REPETITIONS, growing
@@ -43,13 +44,14 @@ class Outcome:
 
 def live(plan: Plan) -> Outcome:
     layout = plan.layout
-    return simulate(
-        partial(_live, plan, time.process_time()),
-        seed=plan.seed,
-        voters=voters_of(layout),
-        grace=layout.grace,
-        rules=plant_rules(),
-    )
+    with installed_connectors():
+        return simulate(
+            partial(_live, plan, time.process_time()),
+            seed=plan.seed,
+            voters=voters_of(layout),
+            grace=layout.grace,
+            rules=plant_rules(),
+        )
 
 
 async def _live(plan: Plan, begun_s: float, mesh: SimulatedMesh) -> Outcome:
@@ -92,6 +94,8 @@ async def _play(plan: Plan, plant: Plant) -> None:
     for sensor in plant.history.sensors.values():
         sensor.end = min(sensor.end, plant.mesh.elapsed_s)
     await plant.catch_up()
+    if plant.history.store_damaged_at:
+        await plant.look_at_store()
     for repetition in range(QUIET_MEASURES):
         await plant.mesh.advance(QUIET_S if repetition else 0)
         await plant.measure("quiet seconds", quiet=True)

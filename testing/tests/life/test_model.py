@@ -95,6 +95,7 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     "not handled: table": lose,
     "loss not counted: table": expire,
     "lost for a wrong reason: table": lambda history: lose(history, expired=1),
+    "not stored: store": lambda history: setattr(history, "stored", {1, 2, 4}),
     "handled late: table": lambda history: change(history, TABLE, 1, at=74),
     "healthy dead letter: queue": bury,
     "not recorded: gw": lambda history: history.sensors.update(gw=Period(0, 90)),

@@ -18,7 +18,7 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node, Work, WorkQueue
 
 from testing.tests.life.gateway import KEEP_BYTES
-from testing.tests.life.model.history import ALARMS, QUEUE, SUMMARIES, TOTALS, Led
+from testing.tests.life.model.history import ALARMS, QUEUE, SUMMARIES, TOTALS, Failed, Led
 from testing.tests.life.records import (
     COUNTS,
     LIMITS,
@@ -31,9 +31,10 @@ from testing.tests.life.records import (
     Result,
     Setpoint,
     Totals,
+    add_up,
     results_of,
 )
-from testing.tests.life.world import CONTROL, POLL_S, World
+from testing.tests.life.world import CONTROL, OWN_ERROR, POLL_S, World
 
 _log = logging.getLogger("plant")
 
@@ -50,11 +51,6 @@ IDLE_S: Final = 5.0
 
 def _with_limit(result: Result, limit: Limit | None) -> Result:
     return replace(result, limit=0 if limit is None else limit.grams)
-
-
-def _add_up(totals: Totals, reading: Reading) -> tuple[Totals, Result]:
-    total = totals.grams.get(reading.kiln, 0) + reading.grams
-    return replace(totals, grams={**totals.grams, reading.kiln: total}), Result(reading.number, total)
 
 
 class Worker:
@@ -94,7 +90,9 @@ class Worker:
     def _summaries(self, graph: Graph) -> None:
         if self._world.install_s:
             time.sleep(self._world.install_s)
-        windows = graph.pipe(self._readings).window(3, aggregate=self._summarise, partition_by=key)
+        windows = (
+            graph.pipe(self._readings).map(self._check).window(3, aggregate=self._summarise, partition_by=key)
+        )
         windows.lookup_join(LIMITS, _with_limit, missing="none").into(results_of(SUMMARIES), name="summaries")
         if self._release.has_alarms:
             alarms = graph.pipe(self._readings).map(lambda reading: Result(reading.number, reading.grams))
@@ -102,6 +100,13 @@ class Worker:
         if self._release.has_counts:
             counts = graph.pipe(self._readings).window(width="2s", aggregate=len, idle=IDLE_S)
             counts.into(COUNTS, name="counts")
+
+    def _check(self, reading: Reading) -> Reading:
+        world = self._world
+        if world.function_raises:
+            world.history.failed.append(Failed(world.now(), SUMMARIES, reading.number))
+            raise ConnectionError(OWN_ERROR)
+        return reading
 
     def _summarise(self, window: tuple[Reading, ...]) -> Result:
         if self._world.function_s:
@@ -118,7 +123,7 @@ class Worker:
 
     def _totals(self, graph: Graph) -> None:
         initial = Totals({}) if self._release.revision == 1 else NotedTotals({})
-        totals = graph.pipe(self._readings).scan(_add_up, initial, with_result=True)
+        totals = graph.pipe(self._readings).scan(add_up, initial, with_result=True)
         if not self._release.totals_join:
             totals.into(results_of(TOTALS), name="totals")
             return

@@ -91,6 +91,8 @@ class World:
     services: dict[str, Service] = field(default_factory=lambda: defaultdict(Service))
     #: seconds for which the singleton's function blocks for each reading
     function_s: float = 0.0
+    #: whether it raises for every reading
+    function_raises: bool = False
     #: seconds that it takes to install the singleton's operators
     install_s: float = 0.0
     #: by gateway, further readings that it is to publish at once, each as the size of its photo

@@ -102,7 +102,7 @@ async def restart_broker(plant: Plant, dice: Random) -> None:
 async def wipe_broker(plant: Plant, dice: Random) -> None:
     async with plant.claim(BROKER):
         with plant.trouble("wiped broker"):
-            plant.history.store_wiped_at.append(plant.mesh.elapsed_s)
+            plant.history.store_damaged_at.append(plant.mesh.elapsed_s)
             plant.mesh.wipe_broker()
 
 

@@ -17,7 +17,7 @@ from testing.tests.life.model.recovery import REPETITIONS
 from testing.tests.life.model.violation import CATCH_UP_S
 from testing.tests.life.plant import OFFICE, Plant
 from testing.tests.life.records import FOREIGN_READINGS, READINGS
-from testing.tests.life.worker import IDLE_S, JOB_LEASE_S, JOB_RETRIES, LEASE_S
+from testing.tests.life.worker import IDLE_S, JOB_LEASE_S, JOB_RETRIES, LEASE_S, STATE_BYTES
 
 #: Seconds for which the manual lets a handler take, before that is a fault.
 HANGS_S: Final = 60.0
@@ -81,6 +81,19 @@ async def function_is_slow(plant: Plant, dice: Random) -> None:
         plant.world.function_s = dice.choice((0.3, LEASE_S + 1))
         await a_moment(plant, dice)
         plant.world.function_s = 0.0
+
+
+async def dead_letters_fill_up(plant: Plant, dice: Random) -> None:
+    """The singleton's function raises for more readings than its dead-letter store holds. The operator fixes it, and redrives them."""
+    with plant.trouble("function raises"):
+        plant.world.function_raises = True
+        await burst(plant, dice, dice.randint(20, 30), photo_bytes=STATE_BYTES // 50)
+        if dice.random() < 0.5:
+            await plant.restart(*plant.workers, kill=dice.random() < 0.5)
+        with plant.trouble("dead-letter store is full", shows=SUMMARIES):
+            await until_it_shows(plant)
+        plant.world.function_raises = False
+        await plant.mesh.command(f"work redrive {SUMMARIES}")
 
 
 async def work_is_slow_to_start(plant: Plant, dice: Random) -> None:

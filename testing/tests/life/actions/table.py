@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
-from testing.tests.life.actions import faults, handlers, members, versions, years
-from testing.tests.life.model.history import ALARMS, QUEUE, SITE, SUMMARIES, TABLE, TOTALS
+from testing.tests.life.actions import faults, handlers, members, outages, versions, years
+from testing.tests.life.model.history import ALARMS, FILE, PIPELINE, QUEUE, SITE, SUMMARIES, TABLE, TOTALS
 from testing.tests.life.plant import Plant
 from testing.tests.life.world import CONTROL, Layout, Release, only
 
@@ -59,12 +59,16 @@ _TABLE: Final = (
     Action(faults.wipe_broker),
     Action(faults.boot_without_network, 0.3, alone=True),
     Action(faults.start_without_broker, 0.3, alone=True),
+    Action(outages.pipeline_restarts_offline, 3, needs=(PIPELINE,)),
+    Action(outages.line_pc_restarts_offline, needs=(FILE,)),
+    Action(outages.power_cut, 5),
     # Handlers, backlogs and bad events
     Action(handlers.handler_raises, needs=(TABLE,)),
     Action(handlers.handler_raises_until_restart, needs=(TABLE,)),
     Action(handlers.handler_hangs, alone=True, needs=(TABLE,)),
     Action(handlers.handler_is_slow, needs=(TABLE,)),
     Action(handlers.function_is_slow, needs=(SUMMARIES,)),
+    Action(handlers.dead_letters_fill_up, 4, layout=only(SUMMARIES)),
     Action(handlers.work_is_slow_to_start, 0.5, layout=only(SUMMARIES)),
     Action(handlers.jobs_fail, alone=True, needs=(QUEUE,)),
     Action(handlers.jobs_fail_unnoticed, 0.5, alone=True, needs=(QUEUE,)),
@@ -97,6 +101,7 @@ _TABLE: Final = (
         0.5,
         layout=only(SUMMARIES, ALARMS, release=Release(has_alarms=True)),
     ),
+    Action(versions.gateway_file_is_edited, needs=(FILE,)),
     Action(versions.new_input, 0.5, alone=True, needs=(TOTALS,)),
     Action(versions.new_partition_key, 0.5, alone=True, needs=(TOTALS,)),
     Action(versions.new_field, alone=True),

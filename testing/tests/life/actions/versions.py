@@ -9,6 +9,7 @@ from random import Random
 from testing.tests.life.actions.durations import a_moment
 from testing.tests.life.actions.handlers import burst
 from testing.tests.life.gateway import TICK_S
+from testing.tests.life.line_pc import LINE_PC, gateway_file
 from testing.tests.life.model.history import QUEUE, TABLE
 from testing.tests.life.plant import OFFICE, Plant
 from testing.tests.life.readers import head_office
@@ -39,6 +40,19 @@ async def two_versions_side_by_side(plant: Plant, dice: Random) -> None:
     """Only one worker is upgraded, and it stays so."""
     name = dice.choice(plant.workers)
     await plant.deploy(name, revision=_other_revision(plant, name))
+
+
+async def gateway_file_is_edited(plant: Plant, dice: Random) -> None:
+    """Its formula changes. Sometimes the first attempt has a mistake, and the line PC restarts before that is fixed."""
+    if dice.random() < 0.5:
+        with plant.trouble("mistake in the gateway file"):
+            plant.gateway_file.write_text(gateway_file(2).replace("compute", "comptue"))
+            await a_moment(plant, dice)
+            await plant.restart(LINE_PC, kill=dice.random() < 0.5)
+            await a_moment(plant, dice)
+    with plant.trouble("new gateway file"):
+        plant.gateway_file.write_text(gateway_file(2))
+        await a_moment(plant, dice)
 
 
 async def rollback_of_a_new_output(plant: Plant, dice: Random) -> None:

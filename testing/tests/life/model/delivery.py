@@ -15,6 +15,10 @@ def check_delivery(history: History) -> Iterator[Violation]:
         yield from _check_missing(history, consumer)
         yield from _check_delays(history, consumer)
     yield from _check_dead_letters(history)
+    if missing := not_stored(history):
+        yield Violation(
+            "not stored", "store", f"{len(missing)} confirmed readings, from {missing[0]} to {missing[-1]}"
+        )
     for gateway, period in history.sensors.items():
         yield from _check_recording(history, gateway, period)
 
@@ -44,6 +48,20 @@ def unexplained(history: History, consumer: str) -> dict[int, float]:
     for number in expired[: history.counted(consumer, "expired")]:
         del missing[number]
     return missing
+
+
+def not_stored(history: History) -> list[int]:
+    """Return the confirmed readings that a new reader would not get, although their gateway could refill the store."""
+    if history.stored is None:
+        return []
+    return [
+        number
+        for number, reading in history.readings.items()
+        if reading.queued_at is not None
+        and number not in history.stored
+        and reading.gateway not in history.outbox_lost_at
+        and not _may_have_expired(history, number)
+    ]
 
 
 def _may_have_expired(history: History, number: int) -> bool:

@@ -17,6 +17,8 @@ ALARMS: Final = "alarms"
 TOTALS: Final = "totals"
 QUEUE: Final = "queue"
 SITE: Final = "site"
+PIPELINE: Final = "pipeline"
+FILE: Final = "file"
 
 #: Stands for every node in `Trouble.halts`.
 EVERYONE: Final = "*"
@@ -180,7 +182,8 @@ class History:
     troubles: list[Trouble] = field(default_factory=list)
     rights: list[RightChanged] = field(default_factory=list)
     withdrawals: list[RouteWithdrawn] = field(default_factory=list)
-    store_wiped_at: list[float] = field(default_factory=list)
+    #: when the broker lost its store, or the end of it
+    store_damaged_at: list[float] = field(default_factory=list)
     #: by gateway, when its outbox was lost for good
     outbox_lost_at: dict[str, float] = field(default_factory=dict)
 
@@ -194,6 +197,8 @@ class History:
     dead_letters: list[DeadLetter] = field(default_factory=list)
     #: by consumer and the counter's own name: how many readings it counts as lost, by reason
     losses: dict[tuple[str, str], dict[str, int]] = field(default_factory=dict)
+    #: the readings that the store had at the end, if the broker has lost data
+    stored: set[int] | None = None
     reads: list[Read] = field(default_factory=list)
     leads: list[Led] = field(default_factory=list)
     writes: list[Written] = field(default_factory=list)

@@ -6,10 +6,12 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from testing.tests.life.model.history import QUEUE, SUMMARIES, TOTALS, Handled, History
+from testing.tests.life.model.history import FILE, PIPELINE, QUEUE, SUMMARIES, TOTALS, Handled, History
 from testing.tests.life.model.violation import Violation
 
 WINDOW: Final = 3
+#: The consumers whose result is the sum of all weights of a kiln so far.
+_SUMMING: Final = (TOTALS, PIPELINE, FILE)
 
 
 def check_results(history: History) -> Iterator[Violation]:
@@ -18,15 +20,15 @@ def check_results(history: History) -> Iterator[Violation]:
         if invented := [row.reading for row in rows if row.reading not in history.readings]:
             yield Violation("invented", consumer, f"nobody has published reading {invented[0]}")
             continue
-        if history.store_wiped_at and history.counted(consumer, "lost_commits"):
+        if history.store_damaged_at and history.counted(consumer, "lost_commits"):
             # Both copies of its state were lost, and it has said so.
             continue
         rows = _as_computed(rows)
         yield from _check_values(history, consumer, rows)
         yield from _check_joins(history, consumer, rows)
-        if consumer in (SUMMARIES, TOTALS, QUEUE):
+        if consumer in (SUMMARIES, QUEUE, *_SUMMING):
             yield from _check_once(consumer, rows)
-        if consumer in (SUMMARIES, TOTALS) and not history.store_wiped_at:
+        if consumer in (SUMMARIES, *_SUMMING) and not history.store_damaged_at:
             yield from _check_order(history, consumer, rows)
 
 
@@ -43,7 +45,7 @@ def _expected(consumer: str, revision: int, so_far: list[int]) -> int:
     """Return the result for the last of the weights of one kiln."""
     if consumer == SUMMARIES:
         return sum(so_far[-WINDOW:]) if revision == 1 else max(so_far[-WINDOW:])
-    if consumer == TOTALS:
+    if consumer in _SUMMING:
         return sum(so_far)
     return so_far[-1]
 
@@ -73,7 +75,7 @@ def _check_joins(history: History, consumer: str, rows: list[Handled]) -> Iterat
             if limit.durable_at is not None
             and limit.durable_at < published_at
             # After a wipe, producers store their events again in any order.
-            and not any(limit.at < wiped_at for wiped_at in history.store_wiped_at)
+            and not any(limit.at < wiped_at for wiped_at in history.store_damaged_at)
         ]
         allowed = [
             grams

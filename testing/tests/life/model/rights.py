@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from testing.tests.life.model.history import History, Led, Right, Written
+from testing.tests.life.model.history import FILE, History, Led, Right, Written
 from testing.tests.life.model.violation import REVOKE_S, Violation
 
 
@@ -14,7 +14,8 @@ def check_rights(history: History) -> Iterator[Violation]:
         # A node may keep, and still fetch, what was published while it had the right.
         if not _held(history, read.node, "read", history.readings[read.reading].at, read.at):
             yield Violation("read without a right", read.node, f"reading {read.reading} at {read.at:.0f} s")
-    for row in history.handled:
+    # The line PC gets its readings from the scale, and not from their gateways.
+    for row in (row for row in history.handled if row.consumer != FILE):
         reading = history.readings.get(row.reading)
         if reading is not None and not _held(history, reading.gateway, "publish", reading.at, row.at):
             detail = f"{row.consumer} took reading {row.reading} of {reading.at:.0f} s"

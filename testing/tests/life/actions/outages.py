@@ -1,0 +1,42 @@
+"""Nodes that restart while they are offline, and hosts that lose power with unsynced data."""
+
+from __future__ import annotations
+
+from random import Random
+
+from testing.tests.life.actions.durations import a_moment
+from testing.tests.life.gateway import PIPELINE_AT, TICK_S
+from testing.tests.life.line_pc import LINE_PC
+from testing.tests.life.plant import BROKER, Plant
+
+
+async def _restart_offline(plant: Plant, dice: Random, name: str) -> None:
+    with plant.trouble("cut", shows=name), plant.mesh.cut(name):
+        for _ in range(dice.choice((1, 2, 6))):
+            await plant.mesh.advance(dice.uniform(0.5, 2) * TICK_S)
+            await plant.restart(name, kill=dice.random() < 0.5)
+        await a_moment(plant, dice)
+
+
+async def pipeline_restarts_offline(plant: Plant, dice: Random) -> None:
+    """Its node goes on publishing readings, which reach the pipeline before they reach the store."""
+    await _restart_offline(plant, dice, PIPELINE_AT)
+
+
+async def line_pc_restarts_offline(plant: Plant, dice: Random) -> None:
+    await _restart_offline(plant, dice, LINE_PC)
+
+
+async def power_cut(plant: Plant, dice: Random) -> None:
+    """The server, the voters and the gateways share a host, whose server syncs only every few seconds."""
+    mesh = plant.mesh
+    host = (BROKER, *plant.voters, *plant.gateways)
+    async with plant.claim(*host):
+        # The voters have some seconds in which to save a checkpoint.
+        await mesh.advance(dice.uniform(0, 5))
+        with plant.trouble("power cut", halts=host):
+            plant.history.store_damaged_at.append(mesh.elapsed_s)
+            mesh.cut_power(*host, unsynced=dice.choice((2, 3, 4, 10)))
+            await a_moment(plant, dice)
+            for name in host:
+                mesh.launch(name)
