@@ -27,7 +27,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport.broker import Permissions
 from nats.aio.client import Client
 
-from benchmarks.reference import Case, Figure
+from benchmarks.reference import SYNC_INTERVAL, Case, Figure
 from benchmarks.takeover import TAKEOVER_FIGURES
 
 __all__ = ("DURABLE_FIGURES", "durable_cases")
@@ -69,8 +69,11 @@ async def _voter(mesh: LocalMesh) -> AsyncGenerator[None]:
 
 
 @contextlib.asynccontextmanager
-async def _producer() -> AsyncGenerator[tuple[LocalMesh, Node, Bridge]]:
-    with tempfile.TemporaryDirectory() as folder, LocalMesh(Path(folder)) as mesh:
+async def _producer(sync_interval: str = SYNC_INTERVAL) -> AsyncGenerator[tuple[LocalMesh, Node, Bridge]]:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        LocalMesh(Path(folder), sync_interval=sync_interval) as mesh,
+    ):
         async with _voter(mesh), mesh.node("edge") as edge:
             yield mesh, edge, await edge.share(RECORDS, contract="at_least_once").ready(WAIT_S)
 
@@ -118,9 +121,19 @@ async def _fill(edge: Node, bridge: Bridge, items: int) -> float:
     return items / (perf_counter() - begin)
 
 
-async def _publish(items: int) -> float:
-    async with _producer() as (_, edge, bridge):
+async def _publish(items: int, sync_interval: str = SYNC_INTERVAL) -> float:
+    async with _producer(sync_interval) as (_, edge, bridge):
         return await _fill(edge, bridge, items)
+
+
+async def _publish_singly(items: int, sync_interval: str = SYNC_INTERVAL) -> float:
+    """Each event is published when the broker has the one before."""
+    record = os.urandom(RECORD_BYTES)
+    async with _producer(sync_interval) as (_, edge, _):
+        begin = perf_counter()
+        for _ in range(items):
+            await edge.publish(RECORDS, record, until="durable")
+        return items / (perf_counter() - begin)
 
 
 async def _consume(items: int, live: int = 0) -> float:
@@ -140,7 +153,10 @@ async def _consume(items: int, live: int = 0) -> float:
 async def _peer(items: int, *, consume: bool) -> float:
     rounds = max(1, items // PEER_DIVISOR // PEER_IN_FLIGHT)
     record = os.urandom(RECORD_BYTES)
-    with tempfile.TemporaryDirectory() as folder, LocalMesh(Path(folder)) as mesh:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        LocalMesh(Path(folder), sync_interval=SYNC_INTERVAL) as mesh,
+    ):
         async with _plain_stream(mesh) as stream:
             begin = perf_counter()
             for _ in range(rounds):
@@ -192,6 +208,16 @@ def durable_cases(*, peers: bool) -> tuple[Case, ...]:
     reading = {"nats-py": _run(_peer, consume=True)} if peers else {}
     return (
         Case("durable publish, batched", "events/s", 500_000, _run(_publish), writing),
+        *(
+            Case(
+                f"durable publish, {name}, sync always",
+                "events/s",
+                items,
+                _run(publish, sync_interval="always"),
+                {f"sync {SYNC_INTERVAL}": _run(publish)} if peers else {},
+            )
+            for name, items, publish in (("batched", 500_000, _publish), ("single", 1000, _publish_singly))
+        ),
         Case("durable consume, into the graph", "events/s", 500_000, _run(_consume), reading),
         Case("durable catch-up under live events", "events/s", 1_000_000, _run(_consume, live=LIVE_EVENTS)),
     )

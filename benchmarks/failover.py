@@ -19,7 +19,7 @@ from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
 
 from benchmarks.edge import say
-from benchmarks.reference import ROOT, Result
+from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
 
 __all__ = ("run_failover",)
 
@@ -106,7 +106,10 @@ async def _measure(mesh: LocalMesh, rounds: int) -> list[Result]:
 
 def run_failover(*, quick: bool = False) -> list[Result]:
     """Measure; with `quick` in one round."""
-    with tempfile.TemporaryDirectory() as folder, LocalMesh(Path(folder), voters=VOTERS) as mesh:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        LocalMesh(Path(folder), voters=VOTERS, sync_interval=SYNC_INTERVAL) as mesh,
+    ):
         return asyncio.run(_measure(mesh, 1 if quick else ROUNDS))
 
 

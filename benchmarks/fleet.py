@@ -40,7 +40,7 @@ from meshfold.mesh.sites.relay_connection import RelayConnection
 from meshfold.mesh.sites.running_end import RunningEnd
 from meshfold.security.tunnel import LinkKey, Tunnel
 
-from benchmarks.reference import ROOT, Result
+from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
 
 __all__ = ("run_fleet",)
 
@@ -69,7 +69,7 @@ class Use(NamedTuple):
 
 async def _send(folder: Path, name: str) -> LinkPlan:
     """Run the mesh of an edge until its events have arrived."""
-    with LocalMesh(folder / name, name=name) as mesh:
+    with LocalMesh(folder / name, name=name, sync_interval=SYNC_INTERVAL) as mesh:
         async with mesh.node("hub"):
             async with mesh.node("operator") as operator:
                 await operator.query(RULES_APPLY, RulesText(EDGE_RULES))
@@ -128,7 +128,7 @@ def _free_port() -> int:
 
 async def _measure(folder: Path, count: int, seconds: float) -> list[Result]:
     async with contextlib.AsyncExitStack() as stack:
-        mesh = stack.enter_context(LocalMesh(folder / "centre", name="centre"))
+        mesh = stack.enter_context(LocalMesh(folder / "centre", name="centre", sync_interval=SYNC_INTERVAL))
         await stack.enter_async_context(mesh.node("hub"))
         alone = Use.of_centre()
         address = f"127.0.0.1:{_free_port()}"

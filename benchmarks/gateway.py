@@ -26,6 +26,8 @@ from meshfold.mesh import LocalMesh
 from paho.mqtt import client as paho
 from paho.mqtt.enums import CallbackAPIVersion
 
+from benchmarks.reference import SYNC_INTERVAL
+
 SUPPORT: Final = Path(__file__).parents[1] / "connectors/tests/support"
 WARM_UP: Final = 500
 SCALES: Final = 5
@@ -124,7 +126,7 @@ async def _start_path(
     (folder / "secrets").mkdir()
     (folder / "secrets/database").write_text("unused")
     os.environ["MESHFOLD_CONTEXTS"] = str(folder / "contexts")
-    mesh = stack.enter_context(LocalMesh(folder / "mesh"))
+    mesh = stack.enter_context(LocalMesh(folder / "mesh", sync_interval=SYNC_INTERVAL))
     assert mesh.server is not None
     run = (
         "network",

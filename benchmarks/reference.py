@@ -32,6 +32,10 @@ def reference(items: int = REFERENCE_ITEMS, clock: Callable[[], float] = perf_co
     return items / (clock() - begin)
 
 
+#: Of the servers of all benchmarks, also those of peers, so that the results depend little on the disk. `durable.py` measures `always`.
+SYNC_INTERVAL = "1s"
+
+
 @dataclass(frozen=True)
 class Case:
     """One thing measured: `run(n)` does it n times and returns the rate per second."""

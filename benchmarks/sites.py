@@ -27,7 +27,7 @@ from meshfold.mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, Jo
 from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold.mesh.transport.broker.server import find_server, guarded
 
-from benchmarks.reference import ROOT, Result
+from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
 from benchmarks.shaped_line import Direction, Shape, ip, open_tun
 
 __all__ = ("run_sites",)
@@ -81,7 +81,7 @@ class Edge(NamedTuple):
 @contextlib.asynccontextmanager
 async def _site(folder: Path, name: str, rules: str) -> AsyncGenerator[Node]:
     """Run a mesh and its links, and yield its node `sensor`."""
-    with LocalMesh(folder / name, name=name) as mesh:
+    with LocalMesh(folder / name, name=name, sync_interval=SYNC_INTERVAL) as mesh:
         async with mesh.node("hub"), mesh.node("link-1") as link, asyncio.TaskGroup() as tasks:
             async with mesh.node("operator") as operator:
                 await operator.query(RULES_APPLY, RulesText(rules))

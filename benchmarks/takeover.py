@@ -31,7 +31,7 @@ from meshfold.mesh.transport.broker.server import EmbeddedServer
 from meshfold.security import Capability
 
 from benchmarks.cluster import clustered
-from benchmarks.reference import Figure
+from benchmarks.reference import SYNC_INTERVAL, Figure
 
 if TYPE_CHECKING:
     from meshfold.mesh.work.work import Work
@@ -97,7 +97,11 @@ def _kill(server: EmbeddedServer) -> None:
 
 def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
     """Return the milliseconds of one takeover: of a singleton, or of one of two nodes with so many partitions."""
-    with tempfile.TemporaryDirectory() as folder, LocalMesh(Path(folder)) as mesh, ExitStack() as stack:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        LocalMesh(Path(folder), sync_interval=SYNC_INTERVAL) as mesh,
+        ExitStack() as stack,
+    ):
         servers = stack.enter_context(clustered(mesh)) if cluster else {}
         hub = stack.enter_context(mesh.node("hub"))
         hub.share(READINGS, contract="at_least_once")

@@ -28,6 +28,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport.broker.server import find_server
 from meshfold.security import Capability
 
+from benchmarks.reference import SYNC_INTERVAL
 from benchmarks.workloads import profiles
 
 __all__ = ("WAIT_S", "Bench", "Comparison", "Member", "Role", "Usage", "free_port", "on_the_beat", "until")
@@ -150,7 +151,7 @@ class Bench(contextlib.ExitStack):
         :param works: let it run work, whose outputs belong to `work`
         """
         if self._mesh is None:
-            self._mesh = self.enter_context(LocalMesh(self.folder / "mesh"))
+            self._mesh = self.enter_context(LocalMesh(self.folder / "mesh", sync_interval=SYNC_INTERVAL))
             assert self._mesh.server is not None
             self._pids["broker"] = self._mesh.server.pid
             self.member("hub", Member)
@@ -167,7 +168,7 @@ class Bench(contextlib.ExitStack):
         port = free_port()
         settings = self.folder / "nats.conf"
         settings.write_text(
-            f'listen: 127.0.0.1:{port}\njetstream {{ store_dir: "{self.folder}", sync_interval: "1s" }}\n'
+            f'listen: 127.0.0.1:{port}\njetstream {{ store_dir: "{self.folder}", sync_interval: "{SYNC_INTERVAL}" }}\n'
         )
         server = self.enter_context(
             subprocess.Popen([find_server(), "-c", settings], stderr=subprocess.DEVNULL)

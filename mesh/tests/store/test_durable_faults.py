@@ -565,7 +565,7 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
         assert shown["keep"] == {"age_s": 3600, "size_bytes": 256 * MIB, "events": 50}
         assert (shown["contract"], shown["stored"]["events"]) == ("at_least_once", 7)
         (row,) = [one for one in (await run("doctor"))["checks"] if one["name"] == "store"]
-        assert "sync_interval 1s" in row["detail"] and not row["warn"]
+        assert "sync_interval always" in row["detail"] and not row["warn"]
         assert (await run("route", "purge", COUNTS.text, "--yes"))["events"] == 7
         assert (await api(hub, "INFO"))["state"]["messages"] == 0
 
@@ -707,7 +707,7 @@ async def test_doctor_finds_a_server_that_is_not_strict(
 ) -> None:
     config = embedded.jetstream_config
     monkeypatch.setattr(
-        embedded, "jetstream_config", lambda folder: config(folder).replace(" }", ", strict: false }")
+        embedded, "jetstream_config", lambda *given: config(*given).replace(" }", ", strict: false }")
     )
     mesh.restart_server()
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:

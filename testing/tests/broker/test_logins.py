@@ -223,11 +223,7 @@ async def test_the_system_account_learns_how_the_store_is_kept(
 ) -> None:
     system = await clients.connect(signer=broker.system)
     config = (await system.ask("$SYS.REQ.SERVER.PING.JSZ"))["data"]["config"]
-    assert (config["sync_interval"], config["strict"], config.get("sync_always", False)) == (
-        10**9,
-        True,
-        False,
-    )
+    assert (config["sync_interval"], config["strict"], config["sync_always"]) == (120 * 10**9, True, True)
 
 
 async def test_the_default_limits_are_those_of_the_embedded_server(tmp_path: Path) -> None:

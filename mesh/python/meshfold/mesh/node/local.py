@@ -27,6 +27,9 @@ class LocalMesh:
     :param state_dir: folder of the state; it is created if needed, and locked while the mesh runs
     :param name: the mesh's name, for `--context`
     :param voters: names of the voters: one, or an odd number, of which a majority has to run
+    :param port: of the server; None lets the system pick one
+    :param sync_interval: `always` has the server sync each message to its disk before it acknowledges it. With a duration such as
+        `1s` storing is faster, but a power failure loses that much, and producers have to store it again from their outboxes
     """
 
     def __init__(
@@ -36,11 +39,13 @@ class LocalMesh:
         name: str = "local",
         voters: Sequence[str] = ("hub",),
         port: int | None = None,
+        sync_interval: str = "always",
     ) -> None:
         self.state_dir = state_folder(state_dir)
         self.name = name
         self.voters = tuple(voters)
         self._port = port
+        self._sync_interval = sync_interval
         self._lock = FolderLock(self.state_dir, "mesh")
         self._authority: AuthorityFolder | None = None
         self._voters_raw: tuple[bytes, ...] = ()
@@ -51,7 +56,7 @@ class LocalMesh:
         """Create or open the mesh, start the server, and write the context.
 
         :param via: URL for the nodes, instead of the server's
-        :raises ConfigError: if the folder cannot be used or is in use, or the server is not installed or does not start
+        :raises ConfigError: if the folder cannot be used or is in use, the sync interval is invalid, or the server is not installed or does not start
         """
         self._lock.acquire()
         now_ms = time.time_ns() // 1_000_000
@@ -74,7 +79,9 @@ class LocalMesh:
 
     def _start_server(self, port: int | None) -> None:
         assert self._authority is not None
-        self.server = EmbeddedServer.start(self.state_dir / "server", self._authority.accounts, port=port)
+        self.server = EmbeddedServer.start(
+            self.state_dir / "server", self._authority.accounts, port=port, sync_interval=self._sync_interval
+        )
 
     def restart_server(self) -> int:
         """Replace a server that died, and return its port, which is the same.

@@ -104,6 +104,13 @@ def init(
     if_missing: Annotated[bool, typer.Option("--if-missing", help="take the mesh that is there")] = False,
     grace: Grace = None,
     is_open: IsOpen = False,
+    sync_interval: Annotated[
+        str | None,
+        typer.Option(
+            "--sync-interval",
+            help="when a server syncs stored events to its disk: always, or a duration; default: always, and 1s in a cluster",
+        ),
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Make a mesh: its sealed root, its issuer, its voters, and the configuration of a nats-server for it.
@@ -116,6 +123,12 @@ def init(
     from meshfold.mesh.member.grace import check_grace
     from meshfold.ops.deploy.systemd import write_cluster_config
 
+    if sync_interval is not None and server_config is not None:
+        raise ConfigError(
+            "the configuration of --server-config has no store",
+            fix="set sync_interval in that server's jetstream block",
+            item="--sync-interval",
+        )
     lock = root_lock(passphrase_file, key_file, new=True)
     made = init_mesh(
         folder,
@@ -126,10 +139,11 @@ def init(
         server_config=server_config,
         if_missing=if_missing,
         is_open=is_open,
+        sync_interval=sync_interval or "always",
         grace_ms=None if grace is None else check_grace(parse_duration(grace, "--grace")),
     )
     with as_config_error("write the configuration of the servers"):
-        cluster_config = write_cluster_config(made)
+        cluster_config = write_cluster_config(made, sync_interval)
     _show_new_mesh(made, cluster_config, server_config, is_open=is_open, as_json=as_json)
 
 

@@ -25,20 +25,23 @@ __all__ = ("up",)
 
 _NOT_READY = "stopped before it was ready"
 
+Nodes = Annotated[
+    int | None,
+    typer.Option(
+        help="members of the demonstration: edge, hub and further readers; default 2", min=2, max=16
+    ),
+]
+Voters = Annotated[
+    int | None,
+    typer.Option(
+        help="members that keep the control log: 1, 3, 5 or 7; default 3 where there are so many, else 1"
+    ),
+]
+
 
 def up(
-    nodes: Annotated[
-        int | None,
-        typer.Option(
-            help="members of the demonstration: edge, hub and further readers; default 2", min=2, max=16
-        ),
-    ] = None,
-    voters: Annotated[
-        int | None,
-        typer.Option(
-            help="members that keep the control log: 1, 3, 5 or 7; default 3 where there are so many, else 1"
-        ),
-    ] = None,
+    nodes: Nodes = None,
+    voters: Voters = None,
     for_: Annotated[str | None, typer.Option("--for", help="stop after this time, such as 15s")] = None,
     as_json: AsJson = False,
     folder: Annotated[Path | None, typer.Option("--dir", help="keep the state here for the next run")] = None,
@@ -52,6 +55,12 @@ def up(
     empty: Annotated[
         bool, typer.Option("--empty", help="run only the server and the voters, for your own programs")
     ] = False,
+    sync_interval: Annotated[
+        str,
+        typer.Option(
+            "--sync-interval", help="when the server syncs stored events to its disk: always, or a duration"
+        ),
+    ] = "always",
 ) -> None:
     """Run a whole mesh on this machine, with a demonstration or empty. It is open, for development: every node may read everything.
 
@@ -84,6 +93,7 @@ def up(
             members,
             for_s=for_s,
             folder=folder,
+            sync_interval=sync_interval,
             say=say,
             show=show if live else None,
             otlp=otlp,

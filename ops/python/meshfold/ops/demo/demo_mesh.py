@@ -37,6 +37,7 @@ class DemoMesh:
     """A server, the wire tap before it, and a process for each node.
 
     :param folder: for their state; None makes a temporary one
+    :param sync_interval: as for `LocalMesh`
     :param say: prints a message
     :param stop: once it is set, nothing is started any more
     """
@@ -45,6 +46,7 @@ class DemoMesh:
         self,
         members: UpMembers,
         folder: Path | None,
+        sync_interval: str,
         environment: dict[str, str],
         say: Callable[[str], None],
         stop: asyncio.Event,
@@ -64,7 +66,7 @@ class DemoMesh:
         self._marks = {name: secrets.token_hex(16) for name in (*routes_of(), "pressure")}
         sealed = [mark for name, mark in self._marks.items() if name != "heartbeat"]
         self.tap = WireTap(sealed, self._marks["heartbeat"]) if members.is_demo else None
-        self._mesh = LocalMesh(self._folder, voters=self._voters)
+        self._mesh = LocalMesh(self._folder, voters=self._voters, sync_interval=sync_interval)
         self.children: dict[str, NodeProcess] = {}
         #: what the outsider was refused
         self.refused: list[Refused] = []

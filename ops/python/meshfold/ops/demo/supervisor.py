@@ -79,6 +79,7 @@ class Supervisor:
         folder: Path | None,
         say: Callable[[str], None],
         show: Callable[[Summary], None] | None,
+        sync_interval: str,
         otlp: str | None = None,
         health_listen: str | None = None,
         beside: Callable[[Context], contextlib.AbstractAsyncContextManager[None]] | None = None,
@@ -93,7 +94,7 @@ class Supervisor:
         self._say = say
         self._show = show
         self._stop = asyncio.Event()
-        self._demo = DemoMesh(members, folder, environment, say, self._stop)
+        self._demo = DemoMesh(members, folder, sync_interval, environment, say, self._stop)
         #: The node that asks the others, once they are ready.
         self._operator: Node | None = None
         self._health: HealthServer | None = None

@@ -18,7 +18,7 @@ from meshfold.mesh.member.config.settings import load_allow_settings
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.init_mesh import NATS_PORT, NewMesh
 from meshfold.mesh.transport.broker import BrokerAccounts, find_server
-from meshfold.mesh.transport.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES
+from meshfold.mesh.transport.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES, sync_setting
 from meshfold.mesh.transport.server_order import is_own_address
 
 __all__ = (
@@ -211,10 +211,12 @@ def nats_unit(config: str, name: str) -> Unit:
     return Unit(NATS_UNIT, NATS_UNIT, text, {path: own_store.encode()})
 
 
-def cluster_config(accounts: BrokerAccounts, urls: str) -> str | None:
+def cluster_config(accounts: BrokerAccounts, urls: str, sync_interval: str | None = None) -> str | None:
     """Return one configuration for all servers of `urls`. It contains a new password with which they log in to each other.
 
     Return None if there is only one server, or their ports differ.
+
+    :param sync_interval: see `sync_setting`. None is one second, because the other servers have a copy
     """
     servers = [urlsplit(url) for url in urls.split(",")]
     port, *other_ports = {server.port or NATS_PORT for server in servers}
@@ -225,14 +227,14 @@ def cluster_config(accounts: BrokerAccounts, urls: str) -> str | None:
     routes = json.dumps([f"nats://route:{password}@{host}:{CLUSTER_PORT}" for host in hosts])
     return (
         f"port: {port}\nmax_control_line: {CONTROL_LINE_BYTES}\nmax_payload: {PAYLOAD_BYTES}\n"
-        'lame_duck_duration: "30s"\njetstream { sync_interval: "1s" }\n'
+        f'lame_duck_duration: "30s"\njetstream {{ {sync_setting(sync_interval or "1s")} }}\n'
         f"{_SERVERS}{' '.join(str(server.hostname) for server in servers)}\n"
         f"cluster {{\n{CLUSTER_OPTIONS}  port: {CLUSTER_PORT}\n"
         f'  authorization {{ user: route, password: "{password}" }}\n  routes: {routes}\n}}\n'
     ) + accounts.config()
 
 
-def write_cluster_config(made: NewMesh) -> Path | None:
+def write_cluster_config(made: NewMesh, sync_interval: str | None = None) -> Path | None:
     """Write the configuration for the servers of a mesh into the folder of each voter, and return the first one's file.
 
     A configuration that is there is kept, with its password. Return None where `cluster_config` does.
@@ -241,7 +243,9 @@ def write_cluster_config(made: NewMesh) -> Path | None:
     """
     folder = made.context.state_dir
     first = folder / CLUSTER_CONF
-    text = cluster_config(AuthorityFolder.open(folder / "authority").accounts, made.context.url)
+    text = cluster_config(
+        AuthorityFolder.open(folder / "authority").accounts, made.context.url, sync_interval
+    )
     if text is None:
         return None
     content = first.read_bytes() if first.exists() else text.encode()

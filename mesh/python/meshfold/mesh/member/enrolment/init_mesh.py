@@ -31,7 +31,13 @@ from meshfold.mesh.member.enrolment.member_folder import MemberFile
 from meshfold.mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterState
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.transport import check_urls
-from meshfold.mesh.transport.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES, jetstream_config
+from meshfold.mesh.transport.broker.server import (
+    CONTROL_LINE_BYTES,
+    PAYLOAD_BYTES,
+    SYNC_ALWAYS,
+    jetstream_config,
+    sync_setting,
+)
 from meshfold.security import Authority, Identity
 from meshfold.security.voter_list import Voter, VoterList
 
@@ -66,6 +72,7 @@ def init_mesh(
     if_missing: bool = False,
     grace_ms: int | None = None,
     is_open: bool = False,
+    sync_interval: str = SYNC_ALWAYS,
 ) -> NewMesh:
     """Create a mesh in `folder`: its authority, the identities of its voters, and a context.
 
@@ -77,11 +84,13 @@ def init_mesh(
     :param is_open: as `AuthorityFolder.is_open`. An existing mesh stays as it is
     :param url: the server's URL for the nodes
     :param server_config: path of that configuration instead, readable for everybody: nothing in it is secret
+    :param sync_interval: of that server; see `sync_setting`
     :param if_missing: accept an existing mesh, and complete it if its creation was interrupted
-    :raises ConfigError: if the folder holds a mesh or cannot be written, a name is invalid, or the number of voters is even
+    :raises ConfigError: if the folder holds a mesh or cannot be written, a name or the sync interval is invalid, or the number of voters is even
     """
     check_urls(url)
     check_voters(voters)
+    sync_setting(sync_interval)
     for what, name in (("mesh", mesh), *(("voter", voter) for voter in voters)):
         if not 0 < len(name) <= NAME_CHARS_MAX or escape_token(name) != name:
             raise ConfigError(
@@ -114,7 +123,7 @@ def init_mesh(
         f"max_payload: {PAYLOAD_BYTES}\n" + opened.accounts.config()
     )
     if server_config is None:
-        conf += jetstream_config(folder / "server")
+        conf += jetstream_config(folder / "server", sync_interval)
     _write_conf(server_config, conf) if server_config else write_private(folder / SERVER_CONF, conf.encode())
     folders = (folder / VOTERS / escape_token(name) for name in voters[1:])
     return NewMesh(

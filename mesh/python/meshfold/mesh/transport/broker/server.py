@@ -17,11 +17,12 @@ import sysconfig
 import time
 from pathlib import Path
 
+from meshfold.core.durations import text_ns
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.transport.broker import guard
 from meshfold.mesh.transport.broker.jwt import BrokerAccounts
 
-__all__ = ("EmbeddedServer", "find_server", "guarded", "jetstream_config", "server_version")
+__all__ = ("EmbeddedServer", "find_server", "guarded", "jetstream_config", "server_version", "sync_setting")
 
 START_S = 10.0
 STOP_S = 5.0
@@ -29,6 +30,9 @@ POLL_S = 0.005
 #: A login with many permissions makes a long CONNECT line. The server's default limit is 4,096 bytes.
 CONTROL_LINE_BYTES = 65_536
 PAYLOAD_BYTES = 1_048_576
+#: The default of a single server. Nothing else has a copy of what it acknowledges, once the producer is gone.
+SYNC_ALWAYS = "always"
+SYNC_MS_MAX = 3_600_000
 
 
 def find_server() -> str:
@@ -76,14 +80,36 @@ def _quoted(path: Path) -> str:
     return json.dumps(str(path), ensure_ascii=False)
 
 
-def jetstream_config(folder: Path) -> str:
-    """The line of a server's configuration that stores durable routes in `folder`/jetstream."""
-    return f'jetstream {{ store_dir: {_quoted(folder.absolute())}, sync_interval: "1s" }}\n'
+def sync_setting(sync_interval: str) -> str:
+    """Return the setting of JetStream that says when a server syncs stored messages to its disk.
+
+    :param sync_interval: `always`, which syncs each before it is acknowledged, or a duration such as `1s`
+    :raises ConfigError: if it is neither
+    """
+    if sync_interval == SYNC_ALWAYS:
+        return f"sync_interval: {SYNC_ALWAYS}"
+    interval_ms = (text_ns(sync_interval) or 0) // 10**6
+    if not 0 < interval_ms <= SYNC_MS_MAX:
+        raise ConfigError(
+            f"{sync_interval!r} is not a sync interval",
+            fix="use always, or a duration from 1ms to 1h",
+            item="--sync-interval",
+        )
+    return (
+        f'sync_interval: "{interval_ms}ms"'
+        if interval_ms % 1000
+        else f'sync_interval: "{interval_ms // 1000}s"'
+    )
 
 
-def _config(folder: Path, accounts: BrokerAccounts, port: int) -> str:
+def jetstream_config(folder: Path, sync_interval: str) -> str:
+    """The line of a server's configuration that stores durable routes in `folder`/jetstream. Raises as `sync_setting`."""
+    return f"jetstream {{ store_dir: {_quoted(folder.absolute())}, {sync_setting(sync_interval)} }}\n"
+
+
+def _config(folder: Path, accounts: BrokerAccounts, port: int, sync_interval: str) -> str:
     # Without a system account, a server with JetStream does not start.
-    store = jetstream_config(folder) if accounts.system_jwt else ""
+    store = jetstream_config(folder, sync_interval) if accounts.system_jwt else ""
     return (
         f"listen: 127.0.0.1:{port}\n"
         f"ports_file_dir: {_quoted(folder)}\n"
@@ -103,12 +129,19 @@ class EmbeddedServer:
 
     @classmethod
     def start(
-        cls, folder: Path, accounts: BrokerAccounts, *, port: int | None = None, extra: str = ""
+        cls,
+        folder: Path,
+        accounts: BrokerAccounts,
+        *,
+        port: int | None = None,
+        sync_interval: str = SYNC_ALWAYS,
+        extra: str = "",
     ) -> EmbeddedServer:
         """Start a server with its state in `folder`. It accepts connections on return.
 
         :param accounts: the operator and account whose logins it accepts
         :param port: None lets the system pick one
+        :param sync_interval: see `sync_setting`
         :param extra: further lines of its configuration
         :raises ConfigError: if nats-server is not installed, the port is in use, or the server does not start
         """
@@ -119,7 +152,7 @@ class EmbeddedServer:
         config = folder / "server.conf"
         config.touch(mode=0o600)
         config.chmod(0o600)
-        config.write_text(extra + _config(folder, accounts, -1 if port is None else port))
+        config.write_text(extra + _config(folder, accounts, -1 if port is None else port, sync_interval))
         process = subprocess.Popen(
             guarded(find_server(), "-c", str(config)),
             stdin=subprocess.DEVNULL,
