@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from typing import Any
 
@@ -198,3 +199,22 @@ async def test_impossible_consumers_are_refused(stream: WireStream) -> None:
     ]
     assert [(settings, code(await stream.consume("c", **settings))) for settings, _ in cases] == cases
     assert await stream.state("consumer_count") == [0]
+
+
+async def test_a_pull_consumer_ends_each_batch_with_a_status(stream: WireStream) -> None:
+    client = stream.client
+    await stream.fill(*["s.a"] * 4, data=bytes(1000))
+    assert backlog(await stream.consume("c", deliver_subject="")) == 4
+    client.send("SUB inbox.c.* 1")
+    for batch, max_bytes, expected, status in (
+        (5, 500, [], b"409 Message Size Exceeds MaxBytes"),
+        (5, 1500, [(1, 1, 3)], b"409 Message Size Exceeds MaxBytes"),
+        (2, 9000, [(2, 2, 2), (3, 3, 1)], b"409 Batch Completed"),
+        (5, 9000, [(4, 4, 0)], b"404 No Messages"),
+        (5, 9000, [], b"404 No Messages"),
+    ):
+        request = json.dumps({"batch": batch, "max_bytes": max_bytes, "no_wait": True}).encode()
+        client.publish("$JS.API.CONSUMER.MSG.NEXT.S.c", request, "inbox.c.7")
+        assert [numbers(await client.delivery()) for _ in expected] == expected
+        end = await client.delivery()
+        assert (end.subject, end.headers.split(b"\r\n")[0]) == ("inbox.c.7", b"NATS/1.0 " + status)

@@ -2,6 +2,7 @@
 
 It delivers while a client subscribes to exactly that inbox, and ends when none has for a while. Two things hold it back: *flow
 control* counts bytes until the client answers a request, and the *window* counts messages until it acknowledges them.
+A pull consumer has no inbox. It delivers what a request asks for, and ends when it has got none for a while.
 It is kept in memory, so it ends with the broker.
 """
 
@@ -11,7 +12,7 @@ import asyncio
 import os
 from collections import deque
 from collections.abc import Callable
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from meshfold.testing.broker.router import Packet, Router
@@ -20,7 +21,7 @@ from meshfold.testing.broker.subjects import PatternTree
 from meshfold.testing.broker.timers import Timer
 from meshfold.testing.broker.times import parse_time
 
-__all__ = ("Consumer", "ConsumerConfig")
+__all__ = ("Consumer", "ConsumerConfig", "PullRequest")
 
 #: Bytes that may be under way with flow control. The limit doubles with each answer, up to the second number.
 FLOW_BYTES: Final = 2 * 1024 * 1024
@@ -31,7 +32,8 @@ class ConsumerConfig(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The settings of a consumer that are implemented. Durations are in ns."""
 
     name: str
-    deliver_subject: str
+    #: empty for a pull consumer
+    deliver_subject: str = ""
     mem_storage: bool
     filter_subjects: list[str] | None = None
     deliver_policy: Literal["all", "by_start_sequence", "by_start_time"] = "all"
@@ -53,6 +55,14 @@ class ConsumerConfig(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
         return [subject.encode() for subject in self.filter_subjects or ()]
 
 
+class PullRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The kind of pull request that is implemented: it has both limits, and does not wait for new messages."""
+
+    batch: Annotated[int, msgspec.Meta(gt=0)]
+    max_bytes: Annotated[int, msgspec.Meta(gt=0)]
+    no_wait: bool
+
+
 class _FlowControl:
     def __init__(self) -> None:
         self.limit_bytes = FLOW_BYTES
@@ -68,7 +78,7 @@ class _FlowControl:
 
 
 class Consumer:
-    """A push consumer. It begins with `start`.
+    """A consumer. It begins with `start`.
 
     :param unused: called when nobody has listened for too long
     :raises ValueError: if the start time is malformed
@@ -161,12 +171,35 @@ class Consumer:
         if self._window and not self._window_timer.running:
             self._window_timer.start(self._window[0][1] - self._loop.time())
 
-    def _send(self, record: Record) -> None:
-        self._next_seq = record.seq + 1
-        self._delivered += 1
-        self._delivered_at = self._loop.time()
-        left = self._stream.count_from(self._filters, self._next_seq)
-        reply = b"$JS.ACK.%b.1.%d.%d.%d.%d" % (self._names, record.seq, self._delivered, record.time_ns, left)
+    def pull(self, request: PullRequest, inbox: bytes) -> None:
+        """Deliver a batch, and a status that says why it has ended. There is none if it has exactly `max_bytes`."""
+        self._unused_timer.start(self.config.inactive_threshold / 1e9)
+        if not self._router.match(inbox):
+            return
+        messages = request.batch
+        size_bytes = request.max_bytes
+        status = b"409 Batch Completed"
+        while messages and size_bytes:
+            record = self._stream.next_from(self._filters, self._next_seq)
+            if record is None:
+                self._router.push(inbox, Packet(inbox, headers=b"NATS/1.0 404 No Messages\r\n\r\n"))
+                return
+            packet = self._packet(record)
+            if sum(map(len, packet)) > size_bytes:
+                status = b"409 Message Size Exceeds MaxBytes"
+                break
+            messages -= 1
+            size_bytes -= sum(map(len, packet))
+            self._push(inbox, record, packet)
+        if size_bytes:
+            pending = b"Nats-Pending-Messages: %d\r\nNats-Pending-Bytes: %d" % (messages, size_bytes)
+            self._router.push(inbox, Packet(inbox, headers=b"NATS/1.0 %b\r\n%b\r\n\r\n" % (status, pending)))
+
+    def _packet(self, record: Record) -> Packet:
+        """The next delivery."""
+        left = self._stream.count_from(self._filters, record.seq + 1)
+        number = self._delivered + 1
+        reply = b"$JS.ACK.%b.1.%d.%d.%d.%d" % (self._names, record.seq, number, record.time_ns, left)
         headers = record.headers
         data = record.data
         if self.config.headers_only:
@@ -175,11 +208,21 @@ class Consumer:
                 len(data),
             )
             data = b""
-        self._router.push(self._inbox, Packet(record.subject, reply, headers, data))
+        return Packet(record.subject, reply, headers, data)
+
+    def _push(self, inbox: bytes, record: Record, packet: Packet) -> None:
+        self._next_seq = record.seq + 1
+        self._delivered += 1
+        self._delivered_at = self._loop.time()
+        self._router.push(inbox, packet)
+
+    def _send(self, record: Record) -> None:
+        packet = self._packet(record)
+        self._push(self._inbox, record, packet)
         if self.config.ack_policy == "all":
             self._window.append((record.seq, self._delivered_at + self.config.ack_wait / 1e9))
         if self.config.flow_control:
-            self._count_flow(len(self._inbox) + len(reply) + len(headers) + len(data))
+            self._count_flow(len(self._inbox) + len(packet.reply) + len(packet.headers) + len(packet.data))
 
     def _count_flow(self, size_bytes: int) -> None:
         flow = self._flow
@@ -219,7 +262,7 @@ class Consumer:
         self._router.push(self._inbox, Packet(self._inbox, headers=status + b"\r\n"))
 
     def _check_interest(self) -> None:
-        subscriptions = self._router.match(self._inbox)
+        subscriptions = self._router.match(self._inbox) if self._inbox else ()
         self._listened_to = any(subscription.pattern == self._inbox for subscription in subscriptions)
         if self._listened_to:
             self._unused_timer.stop()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, TypeVar
 
 import msgspec
-from meshfold.testing.broker.consumer import Consumer, ConsumerConfig
+from meshfold.testing.broker.consumer import Consumer, ConsumerConfig, PullRequest
 from meshfold.testing.broker.open_stream import OpenStream
 from meshfold.testing.broker.refusals import ApiError, unsupported
 from meshfold.testing.broker.router import Packet, Router
@@ -105,6 +105,9 @@ class JetStreamApi:
 
     def _on_call(self, request: Packet) -> None:
         tokens = request.subject.split(b".")[2:]
+        if tokens[:3] == [b"CONSUMER", b"MSG", b"NEXT"] and len(tokens) == 5:
+            self._on_pull(request)
+            return
         length = 3 if tokens[:2] == [b"STREAM", b"MSG"] else 2
         names = [token.decode(errors="replace") for token in tokens[length:]]
         handler = self._calls.get((b".".join(tokens[:length]), len(names)))
@@ -116,9 +119,22 @@ class JetStreamApi:
             answer = error.answer
         self._router.answer(request, answer)
 
-    def _addressed(self, packet: Packet) -> Consumer | None:
-        """The consumer in the subject of an acknowledgement or of flow control, unless it has ended."""
-        stream, consumer = packet.subject.decode(errors="replace").split(".")[2:4]
+    def _on_pull(self, packet: Packet) -> None:
+        consumer = self._addressed(packet, 5)
+        if consumer is None or not packet.reply:
+            return
+        try:
+            request = _parse(packet.data, PullRequest)
+            if consumer.config.deliver_subject or not request.no_wait:
+                raise unsupported("a pull request that waits, or is sent to a push consumer")
+        except ApiError as error:
+            self._router.answer(packet, error.answer)
+        else:
+            consumer.pull(request, packet.reply)
+
+    def _addressed(self, packet: Packet, at: int = 2) -> Consumer | None:
+        """The consumer whose stream and name begin at a token of the subject, unless it has ended."""
+        stream, consumer = packet.subject.decode(errors="replace").split(".")[at : at + 2]
         return self._streams[stream].consumers.get(consumer) if stream in self._streams else None
 
     def _on_acknowledgement(self, packet: Packet) -> None:

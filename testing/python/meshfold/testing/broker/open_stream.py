@@ -146,9 +146,11 @@ class OpenStream:
         if config.ack_policy == "all" and config.max_deliver != 1:
             raise unsupported("delivering a message again")
         inbox = config.deliver_subject.encode()
-        if not is_literal(inbox):
+        if not inbox and (config.ack_policy != "none" or config.flow_control or config.idle_heartbeat):
+            raise unsupported("a pull consumer with acknowledgements, flow control or heartbeats")
+        if inbox and not is_literal(inbox):
             raise ApiError(400, 10079, "consumer deliver subject has wildcards")
-        if any(matches(pattern, inbox) for pattern in self.stream.config.patterns):
+        if inbox and any(matches(pattern, inbox) for pattern in self.stream.config.patterns):
             raise ApiError(400, 10081, "consumer deliver subject forms a cycle")
         if not all(map(is_pattern, config.filters)):
             raise ApiError(500, 10052, "invalid subject")
