@@ -37,7 +37,7 @@ def three(*answers: Answer, step_down: Any = None) -> tuple[VoterClient, list[in
         cast(Any, None),
         cast(Any, SimpleNamespace(voters=tuple(names), replicas=names)),
         cast(Any, directory),
-        cast(Requester, SimpleNamespace(ask=ask)),
+        cast(Requester, SimpleNamespace(ask=ask, delay_s=0.0)),
         cast(Responder, None),
         cast(Any, SimpleNamespace(subscribed=True, ask=lambda: None)),
     )

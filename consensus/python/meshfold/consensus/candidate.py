@@ -194,15 +194,16 @@ class Candidate:
 
     def __init__(self, name: str, electorate: Electorate, clock: Clock, lease_s: float = LEASE_S) -> None:
         self._name = name
-        self._lease_s = check_lease(lease_s)
+        self.lease_s = check_lease(lease_s)
         self._electorate = electorate
         self._clock = clock
 
-    async def campaign(self) -> Lease:
+    async def campaign(self, lease_s: float | None = None) -> Lease:
         """Wait until this node leads, and return its lease. Cancel the call to stop campaigning.
 
         A lease that is granted during the cancellation expires by itself.
 
+        :param lease_s: the duration of this lease, in seconds; None takes that of the candidate
         :raises GrantDenied: if this node may not campaign
         :raises QueueFull: if there are too many elections
         """
@@ -210,7 +211,7 @@ class Candidate:
         while True:
             sent_ns = self._clock.now()[1]
             try:
-                outcome = await self._electorate.campaign(self._name, claim, self._lease_s)
+                outcome = await self._electorate.campaign(self._name, claim, lease_s or self.lease_s)
             except PASSING:
                 await asyncio.sleep(UNANSWERED_S)
                 continue

@@ -11,7 +11,7 @@ from typing import Final
 
 from meshfold.core.errors import ConfigError
 
-__all__ = ("LAN", "LEASE_S", "LeaseTiming", "RaftTiming", "check_lease")
+__all__ = ("LAN", "LEASE_S", "LEASE_S_MAX", "LeaseTiming", "RaftTiming", "check_lease")
 
 _MS: Final = 1_000_000
 #: The largest relative difference between the rates of two clocks.

@@ -40,6 +40,7 @@ FREQUENT_QUERIES: Final = frozenset(
         "durable_trim",
         "durable_progress",
         "durable_chunk",
+        "durable_pull",
         "payload",
         "work_roster",
         "queue_lease",

@@ -23,6 +23,8 @@ __all__ = ("VoterWatch",)
 CHECK_S: Final = 1.0
 #: Seconds without a heartbeat after which a voter counts as away. One that has closed does at once.
 AWAY_S: Final = 5.0
+#: While bytes have arrived within so many seconds, heartbeats may be queued behind them.
+RECEIVING_S: Final = 3.0
 
 _log = get_logger("meshfold.mesh")
 
@@ -39,6 +41,8 @@ class VoterWatch:
         self._disconnected_s = -AWAY_S
         #: since when they are away; None if they are heard
         self._away_s: float | None = None
+        #: the answer to a ping that was sent since their heartbeats are overdue
+        self._pong: asyncio.Future[bool] | None = None
 
     def start(self, scope: Scope) -> None:
         """Check every `CHECK_S` from now on."""
@@ -74,6 +78,10 @@ class VoterWatch:
             return
         away = [voter.name for voter in trust.voters if self._is_away(voter)]
         majority = 2 * len(away) < len(trust.voters)
+        if majority:
+            self._pong = None
+        elif self._away_s is None and self._may_be_queued():
+            return
         if self._away_s is not None and majority:
             _log.warning("%s hears the voters again after %.0f s", self._me.name, now_s - self._away_s)
             self._away_s = None
@@ -85,6 +93,13 @@ class VoterWatch:
                 duration_text(trust.policy.record.grace_ms),
             )
             self._away_s = now_s
+
+    def _may_be_queued(self) -> bool:
+        """Whether heartbeats may still be in transit behind bulk data. Then a ping is, too."""
+        if self._pong is None:
+            self._pong = self._transport.ping()
+            self._pong.add_done_callback(lambda _: self._watch())
+        return not self._pong.done() and self._transport.silent_s < RECEIVING_S
 
     def _is_away(self, voter: Identity) -> bool:
         """Whether another voter was heard once, and is not heard now."""

@@ -72,6 +72,8 @@ class Call(Generic[RequestT, AnswerT]):
     about_routes: bool = False
     #: whether its handler limits the requests that it works on; they then take no place from other commands
     has_own_limits: bool = False
+    #: whether it is sent several times a second; it then leaves out the grants that its secure channel has carried before
+    is_frequent: bool = False
 
     def __post_init__(self) -> None:
         if _refuses_unknown_fields(self.request) != self.changes_mesh:

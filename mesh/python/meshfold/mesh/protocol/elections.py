@@ -167,6 +167,7 @@ ELECTION_KEEP: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=True,
+    is_frequent=True,
 )
 ELECTION_RESIGN: Final = Call(
     "election_resign",

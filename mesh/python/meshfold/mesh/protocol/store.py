@@ -26,6 +26,7 @@ __all__ = (
     "DURABLE_KEEP",
     "DURABLE_PROGRESS",
     "DURABLE_PROVE",
+    "DURABLE_PULL",
     "DURABLE_PURGE",
     "DURABLE_QUOTA",
     "DURABLE_ROUTES",
@@ -36,6 +37,9 @@ __all__ = (
     "DURABLE_TRIM",
     "DURABLE_USAGE",
     "FOLLOWED_MAX",
+    "PULL_BYTES_MAX",
+    "PULL_ENTRIES_MAX",
+    "PULL_UNUSED_S",
     "SIZE_BYTES",
     "SIZE_BYTES_MIN",
     "Acknowledge",
@@ -60,6 +64,7 @@ __all__ = (
     "NodeUsage",
     "Proof",
     "Prove",
+    "PullEntries",
     "Purge",
     "Purged",
     "Quota",
@@ -88,6 +93,10 @@ SIZE_BYTES_MIN: Final = 1024 * 1024
 CREDIT_BYTES: Final = 4 * 1024 * 1024
 #: Routes that one consumer reads.
 FOLLOWED_MAX: Final = 64
+#: The largest batch of a pull consumer, and the seconds without a request after which the server removes the consumer.
+PULL_ENTRIES_MAX: Final = 8192
+PULL_BYTES_MAX: Final = 64 * 1024 * 1024
+PULL_UNUSED_S: Final = 60
 #: Entries that one check of the stream looks for.
 CHECKED_MAX: Final = 1024
 
@@ -192,6 +201,21 @@ class FollowRoutes(Record, frozen=True):
     after: Anchor
     #: where to begin if `after` is not in the stream, by the broker's clock; 0 is the first entry, None the newest
     since_ns: Count | None
+    #: a backlog of more entries gets a pull consumer; None always gets a push consumer
+    pushed_max: Count | None = None
+    #: the `inbox` of an earlier query of the sender, whose pull consumer is no longer needed
+    replaces: Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{32})?\Z")] = ""
+
+
+class PullEntries(Record, frozen=True):
+    """The query `durable_pull`: let the sender's pull consumer deliver a batch, to the subject `inbox.batch` in the sender's inbox."""
+
+    stream: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]{1,255}\Z")]
+    #: as in the query that has created the consumer
+    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+    batch: Count
+    entries: Annotated[int, msgspec.Meta(ge=1, le=PULL_ENTRIES_MAX)]
+    size_bytes: Annotated[int, msgspec.Meta(ge=1, le=PULL_BYTES_MAX)]
 
 
 class RouteState(Record, frozen=True):
@@ -304,6 +328,8 @@ class Following(Record, frozen=True):
     routes: dict[str, RouteState] = msgspec.field(default_factory=dict[str, RouteState])
     #: some of the writers; `durable_prove` names the others
     writers: list[Writer] = msgspec.field(default_factory=list[Writer])
+    #: the stream for `durable_pull`; empty for a push consumer
+    pull_from: str = ""
 
 
 class Prove(Record, frozen=True):
@@ -513,6 +539,16 @@ DURABLE_FOLLOW: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+)
+DURABLE_PULL: Final = Call(
+    "durable_pull",
+    PullEntries,
+    Nothing,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=False,
+    changes_mesh=False,
+    is_frequent=True,
 )
 DURABLE_CHUNK: Final = Call(
     "durable_chunk",

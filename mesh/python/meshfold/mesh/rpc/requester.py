@@ -59,8 +59,13 @@ class Requester:
         self._nonces: OrderedDict[bytes, bytes] = OrderedDict()
         #: when the unanswered requests for channels were sent, by tag
         self._offered_ms: dict[bytes, int] = {}
-        #: the grants with which the last write request on a channel succeeded
+        #: the grants with which the last frequent request on a channel succeeded
         self._shown: WeakKeyDictionary[Channel, list[bytes]] = WeakKeyDictionary()
+
+    @property
+    def delay_s(self) -> float:
+        """See `NatsTransport.delay_s`."""
+        return self._connection.transport.delay_s
 
     async def ask(
         self,
@@ -82,14 +87,22 @@ class Requester:
         subjects = self._connection.subjects
         tag = recipient.tag
         subject = subjects.voter_queries(tag) if as_voter else subjects.node("q", tag)
-        document = await self.send(
-            recipient, query, subject, call.timeout_s if timeout_s is None else timeout_s
-        )
+        timeout_s = call.timeout_s if timeout_s is None else timeout_s
+        document = await self.send(recipient, query, subject, timeout_s, is_frequent=call.is_frequent)
         return check_answer(call.decode_answer(document, recipient.name), recipient, self._trust.book)
 
-    async def send(self, recipient: Identity, record: Query | Write, subject: str, timeout_s: float) -> Raw:
+    async def send(
+        self,
+        recipient: Identity,
+        record: Query | Write,
+        subject: str,
+        timeout_s: float,
+        *,
+        is_frequent: bool = True,
+    ) -> Raw:
         """Send a request to a node and return the document of its answer.
 
+        :param is_frequent: see `Call.is_frequent`; write requests are
         :raises TransportTimeout: if it does not answer in time
         :raises MeshfoldError: the error that it answered with, as the same class, with its fields and its fix
         :raises FrameRejected: if the answer is not authentic, or invalid
@@ -100,7 +113,9 @@ class Requester:
         incarnation = self._trust.directory.incarnation(recipient.tag)
         try:
             if channel is not None and incarnation in (channel.incarnation, None):
-                answer = await self._on_channel(channel, recipient, record, subject, timeout_s, now_ms)
+                answer = await self._on_channel(
+                    channel, recipient, record, subject, timeout_s, now_ms, is_frequent
+                )
             if answer is None:
                 end = (
                     asyncio.get_running_loop().time() + timeout_s - (self._me.clock.mono_ms() - now_ms) / 1000
@@ -124,11 +139,12 @@ class Requester:
         subject: str,
         timeout_s: float,
         sent_ms: int,
+        is_frequent: bool,
     ) -> AnswerMessage | None:
         """Send a request on a channel. Return None if the recipient does not know the channel, and has done nothing."""
         sealing = self._sealing
         grants = record.grants
-        shown = isinstance(record, Write) and self._shown.get(channel) == grants
+        shown = is_frequent and self._shown.get(channel) == grants
         body = encode(structs.replace(record, grants=[] if shown else grants, wrap=self._me.wrap_record))
         request = channel.seal_request(_KINDS[type(record)], body, subject, sent_ms)
         try:
@@ -149,7 +165,7 @@ class Requester:
         answer = decode(channel.open_answer(data, request), AnswerMessage)
         if answer.error is not None:
             self._shown.pop(channel, None)
-        elif not shown and isinstance(record, Write):
+        elif not shown and is_frequent:
             self._shown[channel] = grants
         return answer
 

@@ -91,6 +91,8 @@ class VoterClient:
     ) -> AnswerT:
         if self.answers_itself and self._me.is_ours(voter):
             return await self._responder.answer_self(call, request)
+        # An answer that is queued behind entries is not lost, and asking again would only add to the queue.
+        timeout_s += self._requester.delay_s
         # A login that allows the voter list also allows the subjects of the voters.
         as_voter = self._voter_list.subscribed
         if prove is not None:

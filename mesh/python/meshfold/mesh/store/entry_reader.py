@@ -1,7 +1,11 @@
-"""`EntryReader`: the messages of the stream, in order, from a push consumer.
+"""`EntryReader`: the messages of the stream, in order.
 
 A consumer numbers its deliveries, and sends heartbeats. If a number is missing or it falls silent, the reader gets a new one that
 begins after the last message taken. Flow control is answered when the messages before it were taken.
+
+A push consumer sends megabytes before its flow control stops it, which takes minutes on a slow connection. So a node reads a backlog
+from a pull consumer (`Puller`), and only new messages from a push consumer. Each consumer has a successor before its last messages
+are taken, and nothing that has arrived is fetched again.
 
 The server's flow control does not count the bytes of subjects. So a consumer of subjects that members choose has a window of messages
 as well, which is moved by acknowledgements.
@@ -11,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import re
 from collections import deque
@@ -26,16 +31,17 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Anchor, Following
 from meshfold.mesh.store.entry import unpack
 from meshfold.mesh.store.jetstream import JetStream
+from meshfold.mesh.store.puller import Downlink, Puller
 from meshfold.security import Header
 
 __all__ = ("HEARTBEAT_S", "RETRY_S", "WINDOW_MESSAGES", "EntryReader", "Lag", "StreamMessage")
 
 #: Seconds between the heartbeats of an idle consumer.
 HEARTBEAT_S: Final = 1.0
-#: A consumer that was silent for so many heartbeats is replaced. The number doubles while new ones stay silent, too, because one
-#: large message can take that long on a slow link.
+#: A consumer that was silent for so many heartbeats is replaced. The time in which the connection is busy does not count.
 SILENT_BEATS: Final = 3
-SILENT_BEATS_MAX: Final = 96
+#: A push consumer whose messages arrive so many seconds later than they can is replaced when its flow control has stopped it.
+LATE_S: Final = 1.0
 #: Seconds before a failed request is repeated. The longer pause begins after the time in which a cluster elects a leader.
 RETRY_S: Final = 0.1
 RETRY_S_MAX: Final = 0.8
@@ -92,50 +98,100 @@ class Lag(NamedTuple):
 
 
 class _Consumer:
-    """What has arrived from one consumer."""
+    """What has arrived from one consumer.
 
-    def __init__(self, outages: int, windowed: bool) -> None:
+    :param after: the message after which it begins
+    :param arrived: is set whenever the reader has something to do
+    """
+
+    def __init__(
+        self, following: Following, after: Anchor, outages: int, arrived: asyncio.Event, *, windowed: bool
+    ) -> None:
+        self.following = following
         self.outages = outages
+        self._arrived = arrived
         self._windowed = windowed
         #: deliveries, subjects for flow control and acknowledgements, and None where the consumer had nothing left
         self.queue: deque[StreamMessage | str | None] = deque()
         self.size_bytes = 0
         self.delivered = 0
-        self.heard = False
+        #: the last message that has arrived
+        self.last = after
         self.broken = False
+        self.needs_successor = False
+        self.successor: _Consumer | None = None
+        self.subscription: Subscribed | None = None
+        #: None for a push consumer
+        self.puller: Puller | None = None
+        #: the shortest time from storing to arrival, including the offset of the server's clock; None if lateness has no effect
+        self.transit_s: float | None = None
+        self.is_late = False
 
-    def receive(self, message: Message) -> None:
-        self.heard = True
+    def finish(self) -> None:
+        self.needs_successor = True
+        self._arrived.set()
+
+    def fail(self) -> None:
+        self.broken = True
+        self._arrived.set()
+
+    def receive(self, message: Message, now_s: float) -> None:
+        self._arrived.set()
         self.broken |= self.size_bytes + 256 * len(self.queue) > QUEUE_BYTES_MAX
-        if self.broken:
-            return
         # Only the reply subject tells a delivery from a status, because a stored message can have any header.
         if match := _REPLY.fullmatch(message.reply):
             seq, number, time_ns, left = map(int, match.groups())
-            self.broken = number != self.delivered + 1
+            self.broken |= number != self.delivered + 1
             if not self.broken:
-                self.delivered = number
-                self.size_bytes += len(message.data) + len(message.subject)
-                self.queue.append(
-                    StreamMessage(
-                        seq,
-                        time_ns,
-                        message.subject,
-                        message.data,
-                        message.headers,
-                        left,
-                        message.headers_bytes,
-                    )
-                )
-                if self._windowed and not number % WINDOW_STEP:
-                    self.queue.append(message.reply)
-            return
+                self._add(message, Anchor(seq, time_ns), left, now_s)
+            if self.puller is not None:
+                self.puller.on_entry(message, left)
+        elif self.puller is not None:
+            self.puller.on_status(message)
+        elif not self.broken:
+            self._on_status(message)
+
+    def _add(self, message: Message, anchor: Anchor, left: int, now_s: float) -> None:
+        self.delivered += 1
+        self.last = anchor
+        self.size_bytes += len(message.data) + len(message.subject)
+        self.queue.append(
+            StreamMessage(
+                anchor.seq,
+                anchor.time_ns,
+                message.subject,
+                message.data,
+                message.headers,
+                left,
+                message.headers_bytes,
+            )
+        )
+        if self._windowed and not self.delivered % WINDOW_STEP:
+            self.queue.append(message.reply)
+        if self.transit_s is not None:
+            transit_s = now_s - anchor.time_ns / 1e9
+            self.transit_s = min(self.transit_s, transit_s)
+            self.is_late = transit_s - self.transit_s > LATE_S
+
+    def _on_status(self, message: Message) -> None:
         flow = message.reply or message.headers.get("Nats-Consumer-Stalled", "")
         last = message.headers.get("Nats-Last-Consumer", str(self.delivered))
         self.broken = message.headers.get("Status") != "100" or last != str(self.delivered)
         item = flow if flow.startswith("$JS.FC.") else None
-        if not self.broken and not (self.queue and self.queue[-1] == item):
+        if self.broken:
+            return
+        if item is not None and self.is_late:
+            # An answer would release megabytes more. A heartbeat comes when all that was sent has arrived.
+            self.needs_successor |= not message.reply
+        elif not (self.queue and self.queue[-1] == item):
             self.queue.append(item)
+
+    async def close(self) -> None:
+        """Stop the delivery of this consumer. What has arrived stays."""
+        if self.subscription is not None:
+            await self.subscription.close()
+        if self.puller is not None:
+            await self.puller.close()
 
 
 class EntryReader:
@@ -143,6 +199,7 @@ class EntryReader:
 
     :param create: creates a consumer that delivers to this token of the node's inbox, and begins after the anchor
     :param windowed: whether those consumers have a window
+    :param downlink: lets `create` return a pull consumer
     """
 
     def __init__(
@@ -155,7 +212,9 @@ class EntryReader:
         after: Anchor,
         *,
         windowed: bool = False,
+        downlink: Downlink | None = None,
     ) -> None:
+        self._downlink = downlink
         self._windowed = windowed
         self._me = me
         self._connection = connection
@@ -165,10 +224,10 @@ class EntryReader:
         self._create = create
         self._after = after
         self._consumer: _Consumer | None = None
-        self._subscription: Subscribed | None = None
         self._arrived = asyncio.Event()
         self._silent = 0
-        self._silent_max = SILENT_BEATS
+        #: the answer to a ping that was sent during the present silence
+        self._pong: asyncio.Future[bool] | None = None
         self._heard_at = self._loop.time()
         #: the last message taken, until the consumer is idle
         self._last: StreamMessage | None = None
@@ -180,7 +239,13 @@ class EntryReader:
     @property
     def has_more(self) -> bool:
         """Whether something has arrived that `poll` has not taken."""
-        return self._consumer is not None and bool(self._consumer.queue)
+        consumer = self._consumer
+        return consumer is not None and bool(consumer.queue or consumer.successor)
+
+    @property
+    def puller(self) -> Puller | None:
+        """That of the present consumer, if it is a pull consumer."""
+        return None if self._consumer is None else self._consumer.puller
 
     def waiting(self) -> list[StreamMessage]:
         """Return the messages that have arrived, and that `poll` has not taken."""
@@ -189,7 +254,8 @@ class EntryReader:
 
     def upcoming(self) -> Iterator[StreamMessage]:
         """Yield the messages that `poll` would return next without doing anything else. Take none meanwhile."""
-        for item in () if self._consumer is None else self._consumer.queue:
+        consumer = self._consumer
+        for item in () if consumer is None or consumer.needs_successor else consumer.queue:
             if not isinstance(item, StreamMessage):
                 return
             yield item
@@ -204,6 +270,8 @@ class EntryReader:
         self._after = message.anchor
         self.caught_up = not message.left
         self._last = message
+        if consumer.puller is not None:
+            consumer.puller.resume()
         return message
 
     @property
@@ -265,22 +333,55 @@ class EntryReader:
             problems.clear(subject)
 
     async def _open(self) -> None:
-        await self.close()
-        token = os.urandom(16).hex()
-        consumer = _Consumer(self._jetstream.outages, self._windowed)
-        subject = f"{self._connection.subjects.inbox(self._me.identity.tag)}.{token}"
-        self._subscription = await self._connection.transport.subscribe(
-            subject, partial(self._on_message, consumer)
-        )
-        self.following = await self._create(token, self._after)
+        self._use(await self._new_consumer(self._after))
+
+    def _use(self, consumer: _Consumer) -> None:
         self._consumer = consumer
+        self.following = consumer.following
         self._silent = 0
+        self._pong = None
         self.caught_up = not self.following.backlog
 
+    async def _new_consumer(self, after: Anchor) -> _Consumer:
+        token = os.urandom(16).hex()
+        outages = self._jetstream.outages
+        # A push consumer sends nothing before the subscription, so its messages never delay the voter's answer.
+        following = await self._create(token, after)
+        consumer = _Consumer(following, after, outages, self._arrived, windowed=self._windowed)
+        subject = f"{self._connection.subjects.inbox(self._me.identity.tag)}.{token}"
+        if self._downlink is not None and following.pull_from:
+            subject += ".*"
+            consumer.puller = Puller(self._downlink, consumer, following.pull_from, token, following.backlog)
+        elif self._downlink is not None:
+            consumer.transit_s = math.inf
+        consumer.subscription = await self._connection.transport.subscribe(
+            subject, partial(self._on_message, consumer)
+        )
+        if consumer.puller is not None:
+            consumer.puller.resume()
+        return consumer
+
+    async def _open_successor(self, consumer: _Consumer) -> None:
+        """Try once. Without a voter, a push consumer goes on, and a pull consumer is replaced when its queue is empty."""
+        last = consumer.last
+        try:
+            consumer.successor = await self._new_consumer(last)
+        except MeshfoldError:
+            consumer.needs_successor = consumer.is_late = False
+            consumer.broken |= consumer.puller is not None
+            return
+        consumer.needs_successor = False
+        consumer.queue = deque(
+            item for item in consumer.queue if isinstance(item, StreamMessage) and item.seq <= last.seq
+        )
+        await consumer.close()
+        if consumer is not self._consumer:
+            # The reader was closed meanwhile.
+            await consumer.successor.close()
+
     def _on_message(self, consumer: _Consumer, message: Message) -> None:
-        consumer.receive(message)
         self._heard_at = self._loop.time()
-        self._arrived.set()
+        consumer.receive(message, self._heard_at)
 
     async def next(self) -> StreamMessage:
         """Return the next message. Cancelling the call loses none. Raises as `open`."""
@@ -294,8 +395,10 @@ class EntryReader:
         if consumer is None:
             await self.open()
             return None
-        if not consumer.queue:
+        if not consumer.queue and not consumer.needs_successor:
             await self._wait(consumer)
+        if consumer.needs_successor and consumer is self._consumer:
+            await self._open_successor(consumer)
         # What has come for a consumer that was given up meanwhile is delivered again.
         if not consumer.queue or consumer is not self._consumer:
             return None
@@ -311,9 +414,12 @@ class EntryReader:
         return None
 
     async def _wait(self, consumer: _Consumer) -> None:
+        if consumer.successor is not None:
+            self._use(consumer.successor)
+            return
         if consumer.broken or consumer.outages != self._jetstream.outages:
-            self._consumer = None
             self.caught_up = False
+            await self.close()
             if not consumer.delivered:
                 await asyncio.sleep(RETRY_S)
             return
@@ -321,15 +427,24 @@ class EntryReader:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HEARTBEAT_S):
                 await self._arrived.wait()
-        self._silent = 0 if self._arrived.is_set() else self._silent + 1
-        if self._silent >= self._silent_max:
-            consumer.broken = True
-            self._silent_max = SILENT_BEATS if consumer.heard else min(2 * self._silent_max, SILENT_BEATS_MAX)
+        if self._arrived.is_set() or consumer.puller is not None:
+            self._silent = 0
+            self._pong = None
+            return
+        self._silent += 1
+        if self._pong is not None:
+            # Whatever the consumer had sent would have arrived before the pong.
+            consumer.broken |= self._pong.done()
+        elif self._silent >= SILENT_BEATS - 1:
+            self._pong = self._connection.transport.ping()
 
     async def close(self) -> None:
         """Stop the delivery. The server then removes the consumer. Idempotent."""
-        subscription = self._subscription
-        self._subscription = None
+        consumer = self._consumer
         self._consumer = None
-        if subscription is not None:
-            await subscription.close()
+        if consumer is not None:
+            try:
+                await consumer.close()
+            finally:
+                if consumer.successor is not None:
+                    await consumer.successor.close()

@@ -11,6 +11,7 @@ import hashlib
 import itertools
 import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
 from typing import Annotated, Final, TypeVar
 
 import msgspec
@@ -21,6 +22,8 @@ from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Declared
 from meshfold.mesh.store.entry import LABEL_HEADER, Label
+from meshfold.mesh.store.uplink import Uplink
+from meshfold.mesh.transport.patient_timer import PatientTimer
 
 __all__ = (
     "NO_CONSUMER",
@@ -105,6 +108,7 @@ class JetStream:
         self._subscribing = asyncio.Lock()
         self._subscribed = False
         self._tokens = _random_tokens()
+        self.uplink = Uplink(connection.transport)
         self._run = 0
         self._labels = itertools.count(1)
         #: how often the connection was lost; the server may have restarted each time
@@ -142,9 +146,12 @@ class JetStream:
         kind: type[T],
         timeout_s: float,
         headers: Mapping[str, str] | None = None,
+        *,
+        patient: bool = False,
     ) -> T:
         """Send a request once, and return the answer, which has the type `kind`.
 
+        :param patient: see `PatientTimer`
         :raises TransportTimeout: if there is none; the request may have been executed
         :raises StoreUnavailable: if the server refuses, or its answer is malformed; `because` is `full` if it has no space
         :raises StoreDamaged: if the stream is not the expected one
@@ -152,13 +159,26 @@ class JetStream:
         """
         publish = self._connection.transport.publish
         return await self.receive(
-            lambda reply: publish(subject, data, reply=reply, headers=headers), subject, kind, timeout_s
+            lambda reply: publish(subject, data, reply=reply, headers=headers),
+            subject,
+            kind,
+            timeout_s,
+            patient=patient,
         )
 
     async def receive(
-        self, send: Callable[[str], Awaitable[object]], subject: str, kind: type[T], timeout_s: float
+        self,
+        send: Callable[[str], Awaitable[object]],
+        subject: str,
+        kind: type[T],
+        timeout_s: float,
+        *,
+        patient: bool = False,
     ) -> T:
-        """Call `send` with a reply subject, and return the answer that arrives there. Raises as `request`."""
+        """Call `send` with a reply subject, and return the answer that arrives there. Raises as `request`.
+
+        :param patient: see `PatientTimer`
+        """
         transport = self._connection.transport
         loop = asyncio.get_running_loop()
         message = None
@@ -171,7 +191,8 @@ class JetStream:
             end = loop.time() + timeout_s
             try:
                 await send(reply)
-                timer = loop.call_at(end, self._answer, reply, None)
+                expire = partial(self._answer, reply, None)
+                timer = PatientTimer(transport, timeout_s, expire) if patient else loop.call_at(end, expire)
                 try:
                     message = await answer
                 finally:
@@ -207,4 +228,5 @@ class JetStream:
             "Nats-Expected-Stream": declared.stream,
             LABEL_HEADER: label.encode(declared.ticket, subject, len(data)),
         }
-        return (await self.request(subject, data, _Acknowledgement, timeout_s, headers)).seq, digest
+        stored = await self.request(subject, data, _Acknowledgement, timeout_s, headers, patient=True)
+        return stored.seq, digest

@@ -16,7 +16,6 @@ from meshfold.core import Address, Route
 from meshfold.core.errors import (
     MeshfoldError,
     StoreDamaged,
-    TransportTimeout,
     WiringError,
 )
 from meshfold.core.logs import get_logger
@@ -40,6 +39,7 @@ from meshfold.mesh.protocol.store import (
     DURABLE_FOLLOW,
     DURABLE_GENERATION,
     DURABLE_PROGRESS,
+    DURABLE_PULL,
     DURABLE_QUOTA,
     DURABLE_ROUTES,
     DURABLE_STATE,
@@ -73,6 +73,7 @@ from meshfold.mesh.store.last_entries import LastEntries
 from meshfold.mesh.store.opening import StoredOpener
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
+from meshfold.mesh.store.puller import Downlink
 from meshfold.mesh.store.schemas import StoredSchemas
 from meshfold.mesh.store.site_frames import SiteFrames
 from meshfold.mesh.store.vouchers import Vouchers
@@ -83,12 +84,6 @@ __all__ = ("DurableLog",)
 
 #: A larger batch is stored in chunks.
 INLINE_BYTES_MAX: Final = 640 * 1024
-#: The broker has this many seconds to acknowledge an entry, and the time that it takes at the assumed rate of the link. The rate is
-#: halved with each timeout.
-ACK_S: Final = 0.8
-ACK_S_MAX: Final = 120.0
-LINK_BYTES_PER_S: Final = 1024 * 1024
-TIMEOUTS_MAX: Final = 12
 #: The voters are asked for the generation at most once in this time, however many routes there are.
 GENERATION_MS: Final = 2_000
 #: Declarations that are under way at once. The voters answer one after the other, so more would only time out.
@@ -135,6 +130,7 @@ class DurableLog:
         earlier_keys = EarlierKeys(me, trust, sealing.keyring, voters)
         self.current_keys = CurrentKeys(me, sealing, earlier_keys)
         self.jetstream = JetStream(me, connection)
+        self.downlink = Downlink(connection.transport, partial(voters.ask_once, DURABLE_PULL))
         self.proofs = Proofs(me.clock, trust.directory, trust.book, trust.starts, voters)
         #: of `append`
         self.last_entries = LastEntries(self.jetstream, self.proofs, me.identity.tag)
@@ -153,7 +149,6 @@ class DurableLog:
         self._declared: dict[str, tuple[Declare, Declared]] = {}
         self._generation = _KnownGeneration()
         self._declaring = asyncio.Semaphore(DECLARING_MAX)
-        self._timeouts = 0
         #: that of this node, and in a link's node one for each site
         self._allowances: dict[str, Allowance] = {}
 
@@ -314,21 +309,15 @@ class DurableLog:
         size_bytes = _stored_bytes(route, len(data))
         allowance = self._allowance(route.address)
         await allowance.require(route.address, size_bytes)
-        timeout_s = min(ACK_S + len(data) * 2**self._timeouts / LINK_BYTES_PER_S, ACK_S_MAX)
         subject = subject or self._connection.subjects.route("s", route.addr)
-        began = asyncio.get_running_loop().time()
         seq = 0
         allowance.begin(size_bytes)
         try:
-            seq, digest = await self.jetstream.store(subject, data, events, declared, timeout_s)
-        except TransportTimeout:
-            if asyncio.get_running_loop().time() - began >= ACK_S:
-                self._timeouts = min(self._timeouts + 1, TIMEOUTS_MAX)
-            raise
+            seq, digest = await self.jetstream.uplink.send(
+                len(data), partial(self.jetstream.store, subject, data, events, declared)
+            )
         finally:
             allowance.end(size_bytes, seq)
-        if asyncio.get_running_loop().time() - began < ACK_S / 2:
-            self._timeouts = max(0, self._timeouts - 1)
         return seq, digest
 
     async def store_patiently(
@@ -383,16 +372,26 @@ class DurableLog:
 
         async def create(inbox: str, after: Anchor) -> Following:
             matches = await self._states_of_matches(routes)
-            query = FollowRoutes([route.address for route in routes], inbox, after, start.since_ns)
+            addresses = [route.address for route in routes]
+            query = FollowRoutes(addresses, inbox, after, start.since_ns, pushed_max=0)
+            if (puller := reader.puller) is not None:
+                query = structs.replace(query, pushed_max=puller.pushed_max, replaces=puller.inbox)
             following = await self._voters.ask(DURABLE_FOLLOW, query)
             start.since_ns = following.since_ns
             for writer in following.writers:
                 self.proofs.learn(writer)
             return structs.replace(following, routes=matches | following.routes)
 
-        return EntryReader(
-            self._me, self._connection, self._records.problems, self.jetstream, create, start.anchor
+        reader = EntryReader(
+            self._me,
+            self._connection,
+            self._records.problems,
+            self.jetstream,
+            create,
+            start.anchor,
+            downlink=self.downlink,
         )
+        return reader
 
     async def _states_of_matches(self, routes: Sequence[Route[Any]]) -> dict[str, RouteState]:
         """Return the stored routes that placeholders match, by address. Their keys are fetched meanwhile."""

@@ -183,19 +183,19 @@ class Outbox:
         while self._recent and (self._recent_bytes > RECENT_BYTES_MAX or self._recent[0].number <= self.sent):
             self._recent_bytes -= len(self._recent.popleft().frames)
 
-    async def read(self, after: int, last: int) -> list[Row]:
-        """Return the next rows after a number, up to `last`: as many as fit into an entry, and at least one."""
+    async def read(self, after: int, last: int, size_bytes: int = ENTRY_BYTES_MAX) -> list[Row]:
+        """Return the next rows after a number, up to `last`: as many as fit into a size, and at least one."""
         source = (
             self._recent
             if self._is_recent(after + 1)
-            else await self._store.rows(self._route, after, ENTRY_BYTES_MAX)
+            else await self._store.rows(self._route, after, size_bytes)
         )
         rows = list[Row]()
         size = 0
         for row in source:
             if row.number > after:
                 size += len(row.frames)
-                if row.number > last or (rows and size > ENTRY_BYTES_MAX):
+                if row.number > last or (rows and size > size_bytes):
                     break
                 rows.append(row)
         return rows

@@ -183,7 +183,7 @@ class OutboxSender:
         self._require_current_key()
         sent = outbox.sent
         last = outbox.sendable
-        rows = await outbox.read(sent, last)
+        rows = await outbox.read(sent, last, self._log.jetstream.uplink.entry_bytes)
         if not rows:
             # An earlier run sent them, and ended before they were on the disk.
             outbox.acknowledged([BrokerReceipt(last, 0, b"")])
@@ -232,7 +232,9 @@ class OutboxSender:
         missing = await self._missing()
         first = None
         receipts: list[BrokerReceipt] = []
-        while missing and (rows := await outbox.read(after, outbox.confirmed)):
+        while missing and (
+            rows := await outbox.read(after, outbox.confirmed, self._log.jetstream.uplink.entry_bytes)
+        ):
             lost = [row for row in rows if not missing.isdisjoint(map(hash, unpack(row.frames)))]
             if lost:
                 first = first or lost[0].number

@@ -25,6 +25,7 @@ from meshfold.core.concurrency.scope import OnFailure
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.base.forks import register_after_fork
+from meshfold.mesh.transport.arrivals import ArrivalTimes
 from meshfold.mesh.transport.dialing import WEBSOCKET_SCHEMES, ask_proxy
 from meshfold.mesh.transport.reader import MessageReader
 from meshfold.mesh.transport.tls_files import TlsFiles
@@ -145,6 +146,7 @@ class HardenedClient(Client):
         #: whether the socket did not accept all of the last write
         self._behind = False
         self._has_hung_up = False
+        self.arrivals = ArrivalTimes()
 
     @property
     def ssl_context(self) -> ssl.SSLContext:
@@ -171,8 +173,11 @@ class HardenedClient(Client):
         wire = streams._io_writer.transport
         if wire.is_closing():
             return
-        reader = MessageReader(wire.get_protocol(), self._deliver, self._malformed, self._abort)
+        reader = MessageReader(
+            wire.get_protocol(), self._deliver, self._malformed, self._abort, self.note_alive
+        )
         wire.set_protocol(reader)
+        self.arrivals = reader.arrivals
         self._wire = wire
         # Before anything else, so that whoever hears of this client again knows that it has subscribed.
         wire.write(b"".join(_sub(sid, subscriber.subject) for sid, subscriber in self._subscribers.items()))
@@ -257,7 +262,7 @@ class HardenedClient(Client):
                 await self._transport.drain()  # type: ignore[no-untyped-call]  # nats-py has no types there
 
     def note_alive(self) -> None:
-        """Note that a message has arrived, so that pings which wait behind other bytes do not end the connection."""
+        """Note that bytes have arrived, so that pings which wait behind other bytes do not end the connection."""
         self._pings_outstanding = 0
 
     async def _process_pong(self) -> None:
@@ -271,11 +276,7 @@ class HardenedClient(Client):
 
     async def _send_ping(self, future: Any = None) -> None:
         # PING overtook buffered messages. In the pending queue it is a barrier.
-        if future is None:
-            future = asyncio.get_running_loop().create_future()
-        self._pongs.append(future)
-        # `_send_command` would wait until the socket accepts the buffered bytes, and a silent server accepts none.
-        self._write(b"PING\r\n")
+        self.ping(asyncio.get_running_loop().create_future() if future is None else future)
 
     async def _connect_to_server(self, s: Any) -> None:
         if self._has_hung_up:
@@ -338,9 +339,11 @@ class HardenedClient(Client):
             raise NoTlsOffered("the server offers no TLS")
         return super()._connect_command()
 
-    async def ping(self, answered: asyncio.Future[bool]) -> None:
+    def ping(self, answered: asyncio.Future[bool]) -> None:
         """Send a PING after all published messages. Its PONG sets `answered` to True, and `hang_up` to False."""
-        await self._send_ping(answered)
+        self._pongs.append(answered)
+        # `_send_command` would wait until the socket accepts the buffered bytes, and a silent server accepts none.
+        self._write(b"PING\r\n")
 
     def use_nkey(self, public: str) -> None:
         """Log in with this public key. The signature callback proves it. nats-py would need another library for that."""

@@ -333,7 +333,7 @@ class NatsConnection:
             raise TransportClosed("the connection is closed", because="closed")
         answered = asyncio.get_running_loop().create_future()
         with contextlib.suppress(TimeoutError, errors.Error, OSError):
-            await self.client.ping(answered)
+            self.client.ping(answered)
             if await asyncio.wait_for(answered, timeout_s):
                 return
         raise TransportTimeout("the broker did not answer", subject="PING", timeout_s=timeout_s)

@@ -122,6 +122,8 @@ class NatsTransport:
         self._retiring: list[NatsConnection] = []
         self._closed = False
         self._lost_at: float | None = None
+        #: an ordered set of the results of `ping` that are not done
+        self._pongs: dict[asyncio.Future[bool], None] = {}
 
     @property
     def connected(self) -> bool:
@@ -154,6 +156,16 @@ class NatsTransport:
         return int(self._connection.client.max_payload) if self._connection is not None else 0
 
     @property
+    def delay_s(self) -> float:
+        """The seconds for which an answer may be queued behind large messages, judged by recent ones; 0 on a fast connection."""
+        return self._connection.client.arrivals.delay_s if self._connection is not None else 0.0
+
+    @property
+    def silent_s(self) -> float:
+        """The seconds since bytes have arrived last."""
+        return self._connection.client.arrivals.silent_s if self._connection is not None else 0.0
+
+    @property
     def server(self) -> dict[str, Any]:
         """What the server says about itself: `version`, `server_name`, `cluster` and more."""
         if self._connection is None:
@@ -172,6 +184,10 @@ class NatsTransport:
             self._counts["reconnects"] += 1
             kind = "connected"
         self._log_outage(kind)
+        if kind == "disconnected":
+            for pong in self._pongs:
+                if not pong.done():
+                    pong.set_result(False)
         self._counts[kind] += 1
         for listener in self._listeners:
             try:
@@ -560,6 +576,20 @@ class NatsTransport:
         :raises TransportClosed: if the transport was closed
         """
         await (await self._current("barrier")).barrier(timeout_s)
+
+    def ping(self) -> asyncio.Future[bool]:
+        """Send a ping, and return a future that is done when all earlier bytes of both directions have arrived.
+
+        Its result is False if the connection is lost or closed before that. It has no timeout.
+        """
+        pong: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        if self._connection is None or not self._connection.connected:
+            pong.set_result(False)
+            return pong
+        self._pongs[pong] = None
+        pong.add_done_callback(self._pongs.pop)
+        self._connection.client.ping(pong)
+        return pong
 
     def counters(self) -> Mapping[str, int]:
         """Counters since the start."""

@@ -12,6 +12,7 @@ from types import MappingProxyType
 from typing import Final
 
 from meshfold.core.ports import Message
+from meshfold.mesh.transport.arrivals import ArrivalTimes
 
 __all__ = ("MessageReader",)
 
@@ -33,6 +34,7 @@ class MessageReader(asyncio.BufferedProtocol):
     :param deliver: gets the id of the subscription and the message, in the order of the connection; it must not raise
     :param malformed: called for a message that a peer made unreadable; only this message is lost
     :param abort: called if the server breaks the protocol
+    :param heard: called whenever bytes have arrived, also in the middle of a message
     """
 
     def __init__(
@@ -41,7 +43,10 @@ class MessageReader(asyncio.BufferedProtocol):
         deliver: Callable[[bytes, Message], None],
         malformed: Callable[[str], None],
         abort: Callable[[], None],
+        heard: Callable[[], None] = lambda: None,
     ) -> None:
+        self._heard = heard
+        self.arrivals = ArrivalTimes()
         self._inner = inner
         self._deliver = deliver
         self._malformed = malformed
@@ -57,11 +62,14 @@ class MessageReader(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         """Handle the bytes that asyncio has read."""
+        self._heard()
+        self.arrivals.note_bytes()
         self.feed(self._buffer[:nbytes])
 
     def feed(self, chunk: bytes | memoryview) -> None:
         """Handle the next bytes of the connection."""
         if self._partial:
+            self.arrivals.note_part()
             self._partial += chunk
             self._missing -= len(chunk)
             if self._missing > 0:
@@ -94,6 +102,7 @@ class MessageReader(asyncio.BufferedProtocol):
                 raise ValueError("impossible size")
             if body + size + 2 > len(data):
                 self._missing = body + size + 2 - len(data)
+                self.arrivals.begin()
                 return at
             self._message(words, data[body : body + size])
             at = body + size + 2

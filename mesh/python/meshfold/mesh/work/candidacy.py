@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -10,6 +11,7 @@ from typing import Final
 from msgspec import structs
 
 from meshfold.consensus import Candidate, Lease
+from meshfold.consensus.timing import LEASE_S_MAX
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged, TooLarge
@@ -46,6 +48,8 @@ RECOVERED_S: Final = 3.0
 DEPOSED_S: Final = 0.25
 #: Seconds to wait for a node that has the commits which the broker has lost.
 REPAIR_S: Final = 15.0
+#: A lease lasts at least so many times as long as large messages may delay the answer to a renewal.
+LEASE_DELAYS: Final = 4
 
 
 def may_pass(error: MeshfoldError) -> bool:
@@ -156,7 +160,7 @@ class Candidacy:
         try:
             while True:
                 try:
-                    await self._lead(await self._standby.wait_for(self._candidate.campaign()))
+                    await self._lead(await self._standby.wait_for(self._campaign()))
                 except (Fenced, NotLeader) as error:
                     _log.info("%s", error)
                     await asyncio.sleep(DEPOSED_S)
@@ -168,6 +172,22 @@ class Candidacy:
         finally:
             self._scope.clear(election)
             await self._standby.close()
+
+    async def _campaign(self) -> Lease:
+        """Ask for a longer lease than configured if single entries delay its renewals for too long. No term could read one otherwise."""
+        transport = self._log.downlink.transport
+        if transport.delay_s:
+            # The entry that has cost the last term its lease may still be arriving.
+            await transport.ping()
+        lease_s = min(math.floor(LEASE_DELAYS * transport.delay_s), LEASE_S_MAX)
+        if lease_s > self._candidate.lease_s:
+            _log.warning(
+                "%s asks for a lease of %g s, because its connection to the broker is too slow for one of %g s",
+                self.spec.name.election,
+                lease_s,
+                self._candidate.lease_s,
+            )
+        return await self._candidate.campaign(max(lease_s, self._candidate.lease_s))
 
     def _pause_after(self, error: MeshfoldError) -> float:
         """Return the seconds until the next attempt. Raise the error if the work is to fail on this node."""

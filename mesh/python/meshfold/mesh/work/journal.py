@@ -56,6 +56,8 @@ class TaskJournal:
         self._route = spec.name.journal
         self._origin = Origin.logical(spec.name.election.encode(), os.urandom(8))
         self._written = 0
+        #: of the records of this term
+        self.written_bytes = 0
         self._needs_snapshot = False
         self._unmarked = 0
         #: the bytes of the parts that the last commit has whole
@@ -165,6 +167,7 @@ class TaskJournal:
         self._lease.check()
         data = msgspec.msgpack.encode(record)
         self._written += 1
+        self.written_bytes += len(data)
         with contextlib.suppress(StoreDamaged):
             batch = Sections(self._written, 1, b"", data)
             seq = await self._log.append(self._route, batch, origin=self._origin, token=record.token)

@@ -153,7 +153,7 @@ class TaskInputs:
             return None
         if self._in_hand is None:
             anchor = self.follower.position.anchor
-            batch = await self.follower.poll(join=True)
+            batch = await self.follower.poll(join=not self._log.jetstream.uplink.is_slow)
             if batch is None:
                 return None
             if self._reads_inbox:

@@ -31,6 +31,9 @@ __all__ = ("Term",)
 QUIET_COMMIT_S: Final = 1.0
 #: Bytes of inputs after which reading waits for a commit.
 READ_BYTES: Final = 256 * 1024
+#: A commit takes several round trips. If these are longer than so many seconds, it has more inputs, up to the factor.
+ROUND_TRIP_S: Final = 0.02
+READ_FACTOR_MAX: Final = 16
 #: Seconds between two checks of the store and the keys.
 CHECK_S: Final = 5.0
 
@@ -159,7 +162,18 @@ class Term:
 
     def _is_full(self) -> bool:
         """Whether the next commit has as much as it should."""
-        return self.inputs.done_bytes - self._committed_bytes >= READ_BYTES or self.state.is_full
+        return self.inputs.done_bytes - self._committed_bytes >= self._read_bytes() or self.state.is_full
+
+    def _read_bytes(self) -> float:
+        log = self._log
+        limit_bytes = READ_BYTES * min(
+            max(log.downlink.window.round_trip_s / ROUND_TRIP_S, 1), READ_FACTOR_MAX
+        )
+        if not log.jetstream.uplink.is_slow:
+            return limit_bytes
+        # Inputs may become outputs or state, and no lease is renewed while their commit is in transit.
+        inputs_per_byte = self._committed_bytes / max(self._journal.written_bytes, 1)
+        return min(limit_bytes, log.jetstream.uplink.entry_bytes * max(inputs_per_byte, 1))
 
     async def _read_all(self) -> None:
         while True:

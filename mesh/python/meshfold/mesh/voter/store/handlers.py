@@ -25,7 +25,7 @@ from meshfold.mesh.member.enrolment.link_grants import carried, carries
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.call import Nothing
+from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, account_of, is_mirror
 from meshfold.mesh.protocol.store import (
     DURABLE_CHECK,
@@ -34,6 +34,7 @@ from meshfold.mesh.protocol.store import (
     DURABLE_FOLLOW,
     DURABLE_GENERATION,
     DURABLE_PROVE,
+    DURABLE_PULL,
     DURABLE_PURGE,
     DURABLE_ROUTES,
     DURABLE_SCHEMA,
@@ -56,6 +57,7 @@ from meshfold.mesh.protocol.store import (
     ListRoutes,
     Proof,
     Prove,
+    PullEntries,
     Purge,
     Purged,
     Retention,
@@ -134,6 +136,7 @@ class StoreHandlers:
         LimitHandlers(trust.book, handlers, self._catalog, self._keeper, self._gauge, self._require)
         handlers.serve(DURABLE_DECLARE, self.declare)
         handlers.serve(DURABLE_FOLLOW, self.follow)
+        handlers.serve(DURABLE_PULL, self.pull)
         handlers.serve(DURABLE_CHUNK, self.chunk)
         handlers.serve(DURABLE_PROVE, self.prove)
         handlers.serve(DURABLE_STATE, self.state)
@@ -265,6 +268,8 @@ class StoreHandlers:
         if name is None:
             async with self._keeper.checked(None) as ledger:
                 name = ledger.head.stream
+        if query.replaces:
+            await self._stream.discard_pull_consumer(name, sender.tag, query.replaces)
         await self._consumers.admit(name, sender, query.inbox)
         states: dict[str, RouteState] = {}
         for address in sorted(addresses, key=str):
@@ -289,8 +294,21 @@ class StoreHandlers:
         backlog = await self._stream.consume(
             name, sender.tag, query.inbox, subjects, seq=seq, since_ns=from_ns
         )
+        is_pulled = query.pushed_max is not None and backlog > query.pushed_max and self._stream.can_pull
+        if is_pulled:
+            # Nobody subscribes to the push consumer, so the server removes it.
+            token = self._stream.pull_token(query.inbox)
+            await self._consumers.admit(name, sender, token)
+            backlog = await self._stream.consume(
+                name, sender.tag, token, subjects, seq=seq, since_ns=from_ns, pulled=True
+            )
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
-        return Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:])
+        return Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:], name if is_pulled else "")
+
+    async def pull(self, sender: Identity, query: PullEntries) -> Nothing:
+        """Answer `durable_pull`. The name of a consumer has the tag of its reader, so a node reaches only its own."""
+        await self._stream.pull(sender.tag, query)
+        return NOTHING
 
     async def chunk(self, sender: Identity, query: FetchChunk) -> ChunkWriter:
         """Answer `durable_chunk` with the identity of the producer. The broker sends the chunk.

@@ -22,7 +22,7 @@ from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import StoreUnavailable, TransportTimeout
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.this_node import ThisNode
-from meshfold.mesh.protocol.store import Anchor
+from meshfold.mesh.protocol.store import PULL_UNUSED_S, Anchor, PullEntries
 from meshfold.mesh.store.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
 from meshfold.mesh.store.jetstream import (
     NO_CONSUMER,
@@ -335,24 +335,29 @@ class StoreStream:
         seq: int = 0,
         since_ns: int = 0,
         headers_only: bool = False,
+        pulled: bool = False,
     ) -> int:
         """Create a consumer that delivers to the inbox of a node. Return how many messages it has to deliver.
 
         :param subjects: they must not overlap; none for all messages, which needs a windowed `EntryReader`
         :param seq: the first number; 0 begins at the time `since_ns`
+        :param pulled: it delivers only what `pull` asks for. That needs `can_pull`
         """
         consumer = self.consumer_name(reader, inbox)
         config: dict[str, object] = {
             "name": consumer,
-            "deliver_subject": f"{self._connection.subjects.inbox(reader)}.{inbox}",
             "ack_policy": "none",
-            "flow_control": True,
-            "idle_heartbeat": int(HEARTBEAT_S * 10**9),
-            "inactive_threshold": UNUSED_S * 10**9,
+            "inactive_threshold": (PULL_UNUSED_S if pulled else UNUSED_S) * 10**9,
             "num_replicas": 1,
             "mem_storage": True,
             "headers_only": headers_only,
         }
+        if not pulled:
+            config |= {
+                "deliver_subject": f"{self._connection.subjects.inbox(reader)}.{inbox}",
+                "flow_control": True,
+                "idle_heartbeat": int(HEARTBEAT_S * 10**9),
+            }
         if subjects:
             config["filter_subjects"] = subjects
         else:
@@ -366,7 +371,7 @@ class StoreStream:
             config |= {"deliver_policy": "by_start_sequence", "opt_start_seq": seq}
         elif since_ns:
             config |= {"deliver_policy": "by_start_time", "opt_start_time": _format_time(since_ns)}
-        if direct := self._degraded:
+        if direct := self._degraded and not pulled:
             config["direct"] = True
         made = await self._promptly(
             lambda: self._call(f"CONSUMER.CREATE.{name}.{consumer}", _Answer, stream_name=name, config=config)
@@ -374,6 +379,30 @@ class StoreStream:
         if direct:
             self._direct.add(consumer)
         return made.num_pending + made.delivered.consumer_seq
+
+    @property
+    def can_pull(self) -> bool:
+        """Whether pull consumers can be created. They cannot be direct ones."""
+        return not self._degraded
+
+    @staticmethod
+    def pull_token(inbox: str) -> str:
+        """The token that names the pull consumer of a query. It differs from that of its push consumer."""
+        return inbox[16:]
+
+    async def pull(self, reader: bytes, query: PullEntries) -> None:
+        """Send an empty message to the inbox of a node, and let its pull consumer deliver a batch there."""
+        publish = self._connection.transport.publish
+        inbox = f"{self._connection.subjects.inbox(reader)}.{query.inbox}.{query.batch}"
+        consumer = self.consumer_name(reader, self.pull_token(query.inbox))
+        body = msgspec.json.encode({"batch": query.entries, "max_bytes": query.size_bytes, "no_wait": True})
+        await publish(inbox, b"")
+        await publish(f"$JS.API.CONSUMER.MSG.NEXT.{query.stream}.{consumer}", body, reply=inbox)
+
+    async def discard_pull_consumer(self, name: str, reader: bytes, inbox: str) -> None:
+        """Remove the pull consumer of a node's query, without waiting for the answer. Otherwise it expires."""
+        consumer = self.consumer_name(reader, self.pull_token(inbox))
+        await self._connection.transport.publish(f"$JS.API.CONSUMER.DELETE.{name}.{consumer}", b"")
 
     @staticmethod
     def consumer_name(reader: bytes, inbox: str) -> str:
