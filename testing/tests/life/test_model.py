@@ -26,6 +26,7 @@ from testing.tests.life.model.history import (
     Reading,
     RightChanged,
     RouteWithdrawn,
+    SlowConnection,
     StatusSeen,
     Trouble,
     Written,
@@ -91,12 +92,21 @@ def revoke(history: History, change: RightChanged) -> None:
     history.rights.append(change)
 
 
+def slow_down(history: History, begin: float, *losses: str) -> None:
+    """The backlog, up to the reading that is handled at 41 s, is due 15 s after `begin`."""
+    history.slow_connections.append(
+        SlowConnection(begin, 50, consumer=TABLE, bytes_per_s=100, size_bytes=700, last=4, losses=[*losses])
+    )
+
+
 SPOILERS: dict[str, Callable[[History], object]] = {
     "not handled: table": lose,
     "loss not counted: table": expire,
     "lost for a wrong reason: table": lambda history: lose(history, expired=1),
     "not stored: store": lambda history: setattr(history, "stored", {1, 2, 4}),
     "handled late: table": lambda history: change(history, TABLE, 1, at=74),
+    "backlog too slow: table": lambda history: slow_down(history, 25),
+    "starved by a backlog: table": lambda history: slow_down(history, 27, "office lost the server"),
     "healthy dead letter: queue": bury,
     "not recorded: gw": lambda history: history.sensors.update(gw=Period(0, 90)),
     "invented: table": lambda history: history.handled.append(Handled(50, TABLE, 9, 1)),

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
-from testing.tests.life.actions import faults, handlers, members, outages, versions, years
+from testing.tests.life.actions import faults, handlers, members, outages, slow_connection, versions, years
 from testing.tests.life.model.history import ALARMS, FILE, PIPELINE, QUEUE, SITE, SUMMARIES, TABLE, TOTALS
 from testing.tests.life.plant import Plant
 from testing.tests.life.world import CONTROL, Layout, Release, only
@@ -81,6 +81,7 @@ _TABLE: Final = (
     Action(
         handlers.backlog_of_large_results, 0.5, layout=only(SUMMARIES, release=Release(label_bytes=10_000))
     ),
+    Action(slow_connection.backlog_over_a_slow_connection, 7, layout=only(TABLE)),
     Action(handlers.large_event, 0.5),
     Action(handlers.event_too_large_for_a_job, 0.5, layout=only(TABLE, QUEUE)),
     Action(handlers.event_too_large_for_a_state, 0.5, layout=only(SUMMARIES)),

@@ -147,6 +147,19 @@ class Trouble(Period):
     may_end: tuple[str, ...] = ()
 
 
+@dataclass(kw_only=True)
+class SlowConnection(Period):
+    """A time in which a consumer had a backlog, a slow connection to its broker, and no other trouble."""
+
+    consumer: str
+    bytes_per_s: int
+    #: of the backlog, and its last reading
+    size_bytes: int
+    last: int
+    #: what its node has said about losing its voter or its server
+    losses: list[str] = field(default_factory=list)
+
+
 class StatusSeen(NamedTuple):
     """What `meshfold status` said. If it gave no answer, the only problem is its error."""
 
@@ -180,6 +193,7 @@ class History:
 
     # What was done to it.
     troubles: list[Trouble] = field(default_factory=list)
+    slow_connections: list[SlowConnection] = field(default_factory=list)
     rights: list[RightChanged] = field(default_factory=list)
     withdrawals: list[RouteWithdrawn] = field(default_factory=list)
     #: when the broker lost its store, or the end of it

@@ -8,9 +8,10 @@ from testing.tests.life.model.recovery import check_recovery
 from testing.tests.life.model.results import check_results
 from testing.tests.life.model.rights import check_rights
 from testing.tests.life.model.status import check_status
+from testing.tests.life.model.throughput import check_throughput
 from testing.tests.life.model.violation import Violation
 
-CHECKS = (check_delivery, check_results, check_rights, check_status, check_recovery)
+CHECKS = (check_delivery, check_throughput, check_results, check_rights, check_status, check_recovery)
 
 
 def judge(history: History) -> list[Violation]:
