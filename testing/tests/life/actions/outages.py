@@ -32,11 +32,15 @@ async def power_cut(plant: Plant, dice: Random) -> None:
     mesh = plant.mesh
     host = (BROKER, *plant.voters, *plant.gateways)
     async with plant.claim(*host):
-        # The voters have some seconds in which to save a checkpoint.
         await mesh.advance(dice.uniform(0, 5))
+        # At worst, the server loses a reading that has its attestation, and that came after the voters' last checkpoint.
+        readings = len(plant.history.readings)
+        await mesh.until(lambda: len(plant.history.readings) > readings, within="10m")
+        age_s = dice.uniform(2.0, 2.4)
+        await mesh.advance(age_s)
         with plant.trouble("power cut", halts=host):
             plant.history.store_damaged_at.append(mesh.elapsed_s)
-            mesh.cut_power(*host, unsynced=dice.choice((2, 3, 4, 10)))
+            mesh.cut_power(*host, unsynced=10 if dice.random() < 0.2 else age_s + 0.1)
             await a_moment(plant, dice)
             for name in host:
                 mesh.launch(name)
