@@ -45,6 +45,7 @@ async def two_versions_side_by_side(plant: Plant, dice: Random) -> None:
 async def gateway_file_is_edited(plant: Plant, dice: Random) -> None:
     """Its formula changes. Sometimes the first attempt has a mistake, and the line PC restarts before that is fixed."""
     if dice.random() < 0.5:
+        plant.mesh.allow_failures("is not applied: .* 'comptue'")
         with plant.trouble("mistake in the gateway file"):
             plant.gateway_file.write_text(gateway_file(2).replace("compute", "comptue"))
             await a_moment(plant, dice)
