@@ -24,6 +24,10 @@ pytestmark = pytest.mark.timeout(3 * WAIT_S)
 HERE = Path(__file__).parent
 CHART = HERE.parent / "meshfold"
 VOTERS = "demo-meshfold-voters"
+NATS = "statefulset/demo-meshfold-nats"
+#: The Secrets that the controller creates.
+ROOT = "demo-meshfold-root"
+MESH = "demo-meshfold-mesh"
 TIMEOUT = f"--timeout={WAIT_S}s"
 IMAGE = os.environ["MESHFOLD_TEST_IMAGE"]
 #: A checkout of the previous version, and its image.
@@ -75,6 +79,10 @@ def install(*options: str, chart: Path = CHART, image: str = IMAGE) -> None:
 
 def meshfold(*arguments: str) -> Any:
     return json.loads(run("kubectl", "exec", f"{VOTERS}-0", "--", "meshfold", *arguments, "--json"))
+
+
+def secret(name: str) -> Any:
+    return json.loads(run("kubectl", "get", "secret", name, "--output=json"))
 
 
 def voters(count: int = 3) -> set[str]:
@@ -175,11 +183,6 @@ def test_the_first_voter_is_replaced_when_its_volume_is_lost() -> None:
         assert "voter-0" not in voters()
 
 
-def test_a_rolling_restart_of_nats_loses_nothing() -> None:
-    with nothing_lost():
-        restart("statefulset/demo-meshfold-nats")
-
-
 def test_a_replaced_worker_is_retired() -> None:
     def sources() -> set[str]:
         return {one["name"] for one in meshfold("node", "ls")["nodes"] if one["name"].startswith("source-")}
@@ -190,10 +193,53 @@ def test_a_replaced_worker_is_retired() -> None:
         eventually(lambda: sources().isdisjoint(before))
 
 
-def test_upgrades_add_and_remove_voters_and_keep_a_majority() -> None:
-    before = voters()
+def test_the_controller_can_create_only_its_own_secrets() -> None:
+    other = json.dumps({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "other"}})
+    for verb in (["create"], ["apply", "--server-side"]):
+        with pytest.raises(AssertionError, match="forbidden"):
+            run("kubectl", *verb, f"--as=system:serviceaccount:default:{VOTERS}", "--filename=-", given=other)
+
+
+def test_replacing_the_objects_of_the_chart_keeps_the_secrets_and_nats_restarts_without_a_loss() -> None:
+    def entries() -> Any:
+        found = secret(ROOT)["data"] | secret(MESH)["data"]
+        # Each leader publishes its own copy of the accounts.
+        assert found.pop("accounts.conf")
+        return found
+
+    before = entries()
     with nothing_lost():
-        install("--set=voters.replicas=5")
+        install("--force-replace", "--server-side=false")
+        assert entries() == before
+        restart(NATS)
+    with pytest.raises(AssertionError, match="immutable"):
+        run("kubectl", "patch", "secret", ROOT, "--type=merge", '--patch={"data": null}')
+    # Argo CD prunes what has this label and is not rendered.
+    tracked = run("kubectl", "get", "secrets", "--selector=app.kubernetes.io/instance=demo", "--output=name")
+    assert tracked.split() == [f"secret/{MESH}-plan"]
+
+
+def test_the_voters_create_a_deleted_secret_of_the_mesh_again() -> None:
+    before = secret(MESH)["data"]
+    run("kubectl", "delete", "secret", MESH)
+    eventually(lambda: secret(MESH).get("data", {}).keys() >= {key for key in before if "retired" not in key})
+    after = secret(MESH)["data"]
+    assert (after["cluster"], after["route-password"]) == (before["cluster"], before["route-password"])
+
+
+def test_upgrades_add_and_remove_voters_when_the_passphrase_is_there_and_keep_a_majority() -> None:
+    def controller_log() -> str:
+        selector = "--selector=app.kubernetes.io/component=voters"
+        return run("kubectl", "logs", selector, "--container=control", "--tail=20")
+
+    before = voters()
+    copy = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": ROOT}, "data": secret(ROOT)["data"]}
+    with nothing_lost():
+        run("kubectl", "delete", "secret", ROOT)
+        eventually(lambda: f"the Secret {ROOT} has no entry passphrase" in controller_log())
+        upgrade("--set=voters.replicas=5")
+        eventually(lambda: "cannot add voter-" in controller_log())
+        run("kubectl", "create", "--filename=-", given=json.dumps(copy))
         assert voters(5) > before
         install()
         assert voters() == before
@@ -201,11 +247,11 @@ def test_upgrades_add_and_remove_voters_and_keep_a_majority() -> None:
         install("--set=voters.replicas=1")
 
 
-def test_uninstall_keeps_volumes_and_passphrase_and_a_new_release_continues_the_mesh() -> None:
+def test_uninstall_keeps_volumes_and_secrets_and_a_new_release_continues_the_mesh() -> None:
     before = voters()
     run("helm", "uninstall", "demo", "--wait", "--cascade=foreground", TIMEOUT)
     left = run("kubectl", "get", "secrets,statefulsets,deployments,roles", "--output=name")
-    assert left.split() == ["secret/demo-meshfold-root"]
+    assert left.split() == [f"secret/{MESH}", f"secret/{ROOT}"]
     install()
     assert voters() == before
     flowing()
@@ -223,7 +269,7 @@ def test_an_upgrade_from_the_previous_chart_and_image_loses_nothing() -> None:
         upgrade()
         for part in (
             f"statefulset/{VOTERS}",
-            "statefulset/demo-meshfold-nats",
+            NATS,
             "deployment/demo-meshfold-source",
         ):
             run("kubectl", "rollout", "status", part, TIMEOUT)

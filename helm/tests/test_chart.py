@@ -123,6 +123,16 @@ def test_only_the_controller_has_an_api_token(chart: Chart) -> None:
             assert ("api" in mounts) == (container["name"] in ("prepare", "control")), where
 
 
+@pytest.mark.parametrize("name", SETS)
+def test_the_controller_can_write_no_object_that_the_chart_renders(chart: Chart, name: str) -> None:
+    objects = chart.render(SETS[name])
+    writing = [rule for rule in objects["Role", VOTERS]["rules"] if set(rule["verbs"]) - {"get", "list"}]
+    assert writing
+    for rule in writing:
+        assert rule["resources"] == ["secrets"] and rule["resourceNames"]
+        assert not {("Secret", secret) for secret in rule["resourceNames"]} & objects.keys()
+
+
 def test_the_container_of_an_app_has_no_join_token(chart: Chart) -> None:
     spec = pods(chart.render(FULL))["Deployment", f"{RELEASE}-meshfold-web"]
     (join,) = spec["initContainers"]
@@ -164,7 +174,7 @@ def test_the_rules_are_given_as_tables_or_as_the_text_of_their_file(chart: Chart
     from meshfold.mesh.rules import parse_rules
 
     def rendered(rules: object) -> str:
-        secret = chart.render({"rules": rules})["Secret", f"{RELEASE}-meshfold-mesh"]
+        secret = chart.render({"rules": rules})["Secret", f"{RELEASE}-meshfold-mesh-plan"]
         return str(json.loads(base64.b64decode(secret["data"]["plan"])).get("rules", ""))
 
     tables = {
@@ -280,7 +290,7 @@ def test_the_controller_creates_the_token_that_each_worker_mounts(chart: Chart) 
     from meshfold.ops.deploy.kubernetes.plan import Plan
 
     objects = chart.render(FULL)
-    raw = base64.b64decode(objects["Secret", f"{RELEASE}-meshfold-mesh"]["data"]["plan"])
+    raw = base64.b64decode(objects["Secret", f"{RELEASE}-meshfold-mesh-plan"]["data"]["plan"])
     plan = msgspec.json.decode(raw, type=Plan)
     for name in ("web", "workers"):
         key = f"token.{name}"

@@ -1,4 +1,4 @@
-"""What the containers of the chart do to a real mesh. A dictionary stands in for the Secret of the release."""
+"""What the containers of the chart do to a real mesh. A dictionary stands in for the Secrets of the release."""
 
 from __future__ import annotations
 
@@ -11,42 +11,90 @@ import pytest
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.mesh.protocol.rules import Revision
-from meshfold.ops.deploy.kubernetes import api
+from meshfold.ops.deploy.kubernetes import api, controller
 from meshfold.ops.deploy.kubernetes.plan import Plan
 from meshfold.ops.deploy.kubernetes.pod import VoterPod
+from meshfold.ops.deploy.kubernetes.prepare import prepare
 from meshfold.ops.deploy.kubernetes.release_rules import apply_rules
 from meshfold.ops.deploy.kubernetes.worker import join_worker
 from separate_folders import founded
 
 RULES = '[roles.web]\npublishes = ["kiln/>"]\n[nodes]\nweb = ["web-*"]\n'
 
+Secrets = dict[str, dict[str, bytes]]
+
+
+def plan_secret(rules: str = "") -> dict[str, bytes]:
+    plan = Plan("plant", "nats://nats:4222", 1, {}, "root", "passphrase", True, rules)
+    return {"plan": msgspec.json.encode(plan)}
+
+
+@pytest.fixture
+def secrets(monkeypatch: pytest.MonkeyPatch) -> Secrets:
+    """The Secrets of a new release."""
+    found = {"mesh-plan": plan_secret()}
+
+    def update_secret(name: str, entries: Mapping[str, bytes | None]) -> None:
+        merged = {**found.get(name, {}), **entries}
+        found[name] = {key: raw for key, raw in merged.items() if raw is not None}
+
+    monkeypatch.setattr(api, "read_secret", lambda name: dict(found.get(name, {})))
+    monkeypatch.setattr(api, "update_secret", update_secret)
+    return found
+
+
+def test_any_voter_restores_each_entry_that_pods_need_to_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, secrets: Secrets
+) -> None:
+    def pod() -> VoterPod:
+        return VoterPod("mesh", "voters-0", tmp_path / "node")
+
+    monkeypatch.setattr(controller, "leads", lambda port: False)
+    prepare(pod(), tmp_path / "token")
+    whole = dict(secrets["mesh"])
+    passphrase = pod().passphrase()
+    assert whole.keys() == {"cluster", "accounts.conf", "route-password"}
+    for lost in (*([key] for key in whole), list(whole)):
+        rest = {key: raw for key, raw in whole.items() if key not in lost}
+        secrets["mesh"] = rest
+        prepare(pod(), tmp_path / "token")
+        assert secrets["mesh"] == whole
+        secrets["mesh"] = rest
+        controller.Controller(0).step(pod())
+        assert secrets["mesh"] == whole | {"node.0": b"voter-0"}
+    assert secrets["mesh-plan"] == plan_secret() and pod().passphrase() == passphrase
+
+    # Another passphrase would not open the root key, and would hide the loss.
+    del secrets["root"], secrets["mesh"]
+    prepare(pod(), tmp_path / "token")
+    assert not pod().has_passphrase()
+
+
+def test_an_empty_volume_creates_no_second_mesh(
+    tmp_path: Path, secrets: Secrets, caplog: pytest.LogCaptureFixture
+) -> None:
+    secrets["mesh"] = {"cluster": b"00"}
+    with pytest.raises(ConfigError, match="no join token"):
+        prepare(VoterPod("mesh", "voters-0", tmp_path / "node"), tmp_path / "token")
+    assert not (tmp_path / "node").exists() and "delete that Secret to create a new mesh" in caplog.text
+
 
 @pytest.mark.deploy
 async def test_the_rules_follow_the_values_and_wrong_ones_change_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, secrets: Secrets
 ) -> None:
-    secret: dict[str, bytes] = {}
-
-    def update_secret(name: str, entries: Mapping[str, bytes | None]) -> None:
-        for key, raw in entries.items():
-            secret.pop(key, None)
-            if raw is not None:
-                secret[key] = raw
-
     def release(rules: str) -> tuple[bool, str]:
-        secret["plan"] = msgspec.json.encode(Plan("plant", "", 1, {}, "root", "passphrase", False, rules))
+        secrets["mesh-plan"] = plan_secret(rules)
         pod = VoterPod("mesh", "voters-0", tmp_path / "hub")
         return apply_rules(pod), pod.read(Revision, "export").text
 
-    monkeypatch.setattr(api, "read_secret", lambda name: dict(secret))
-    monkeypatch.setattr(api, "update_secret", update_secret)
     async with founded(tmp_path, "hub") as machines:
         monkeypatch.setenv("MESHFOLD_NATS", machines.server.url)
         assert await asyncio.to_thread(release, RULES) == (True, RULES)
         assert await asyncio.to_thread(release, RULES.replace("publishes", "publish")) == (False, RULES)
         assert "the value `rules` is not in force" in caplog.text and ":2" in caplog.text
         assert await asyncio.to_thread(release, "") == (True, "")
-    assert list(secret) == ["plan"]
+    assert secrets["mesh"] == {}
 
 
 async def test_a_worker_joins_once_and_starts_again_if_its_token_was_replaced(tmp_path: Path) -> None:

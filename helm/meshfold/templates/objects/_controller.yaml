@@ -15,21 +15,13 @@
 {{- $_ := set $plan "rules" . }}
 {{- if kindIs "map" . }}{{ $_ := set $plan "rules" (toToml .) }}{{ end }}
 {{- end }}
-# The controller adds join tokens, the accounts for NATS and the names of the voters. Helm keeps entries that it did not write.
+# The controller only reads this Secret. It creates those that it writes, `-mesh` and `-root`. The chart must not render them,
+# because replacing or pruning the chart's objects would erase their entries.
 apiVersion: v1
 kind: Secret
-metadata: {{- include "meshfold.metadata" (list $ "mesh") | nindent 2 }}
+metadata: {{- include "meshfold.metadata" (list $ "mesh-plan") | nindent 2 }}
 data:
   plan: {{ toJson $plan | b64enc }}
-{{- if not $root.existingSecret }}
----
-# The controller adds the passphrase. The secret outlives the release, as the volumes do.
-apiVersion: v1
-kind: Secret
-metadata:
-  {{- include "meshfold.metadata" (list $ "root") | nindent 2 }}
-  annotations: {helm.sh/resource-policy: keep}
-{{- end }}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -40,8 +32,9 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {{- include "meshfold.metadata" (list $ "voters") | nindent 2 }}
 rules:
-  - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh"], verbs: [get, patch]}
-  - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ include "meshfold.rootSecret" . }}"], verbs: [get{{ if not $root.existingSecret }}, patch{{ end }}]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh-plan"], verbs: [get]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh"], verbs: [get, create, patch]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ include "meshfold.rootSecret" . }}"], verbs: [get{{ if not $root.existingSecret }}, create, patch{{ end }}]}
   - {apiGroups: [""], resources: [pods], verbs: [list]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -65,7 +65,7 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   {{- include "meshfold.metadata" $component | nindent 2 }}
-  annotations: {helm.sh/resource-policy: keep}
+  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 spec:
   accessModes: {{ toJson $.Values.voters.persistence.accessModes }}
   {{- with $.Values.voters.persistence.storageClass }}

@@ -1,4 +1,4 @@
-"""The three requests to the Kubernetes API that the controller needs. They use the service account of the pod."""
+"""The requests to the Kubernetes API that the controller needs. They use the service account of the pod."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
+from http import HTTPStatus
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, Final
@@ -14,24 +15,42 @@ from urllib.parse import urlencode
 
 from meshfold.core.errors import ConfigError
 
-__all__ = ("read_secret", "running_pods", "update_secret")
+__all__ = ("make_immutable", "read_secret", "running_pods", "update_secret")
 
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT_S: Final = 20.0
+MANAGER: Final = "meshfold-controller"
+#: The labels of the Secrets that the controller creates. They must not include `app.kubernetes.io/instance`: Argo CD can
+#: track the objects of an application by that label, and prunes those that the chart does not render.
+LABELS: Final = {"app.kubernetes.io/managed-by": MANAGER, "app.kubernetes.io/part-of": "meshfold"}
 
 
 def read_secret(name: str) -> dict[str, bytes]:
-    """Return the entries of a Secret.
+    """Return the entries of a Secret. A Secret that does not exist has none.
 
     :raises ConfigError: if the API cannot be reached, or refuses the request
     """
-    return {key: b64decode(text) for key, text in _request("GET", f"secrets/{name}").get("data", {}).items()}
+    secret = _request("GET", f"secrets/{name}", missing_ok=True)
+    return {key: b64decode(text) for key, text in secret.get("data", {}).items()}
 
 
 def update_secret(name: str, entries: Mapping[str, bytes | None]) -> None:
-    """Set entries of a Secret atomically, and keep the others. None deletes an entry. Raises as `read_secret`."""
+    """Set entries of a Secret atomically, and keep the others. None deletes an entry.
+
+    The Secret is created if it does not exist. Raises as `read_secret`.
+    """
     data = {key: None if raw is None else b64encode(raw).decode() for key, raw in entries.items()}
-    _request("PATCH", f"secrets/{name}", json.dumps({"data": data}))
+    if not _request("PATCH", f"secrets/{name}", {"data": data}, missing_ok=True):
+        # Unlike POST, server-side apply names the object in its URL, so the Role can allow `create` for single names.
+        # It has no entries, so it removes none if another pod has created the Secret meanwhile.
+        empty = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name, "labels": LABELS}}
+        _request("PATCH", f"secrets/{name}?fieldManager={MANAGER}", empty, patch="apply-patch+yaml")
+        _request("PATCH", f"secrets/{name}", {"data": data})
+
+
+def make_immutable(name: str) -> None:
+    """Make Kubernetes refuse every change to the entries of a Secret. Idempotent. Raises as `read_secret`."""
+    _request("PATCH", f"secrets/{name}", {"immutable": True})
 
 
 def running_pods(selector: str) -> list[str]:
@@ -40,11 +59,14 @@ def running_pods(selector: str) -> list[str]:
     return sorted(pod["metadata"]["uid"] for pod in _request("GET", f"pods?{query}")["items"])
 
 
-def _request(method: str, path: str, body: str | None = None) -> Any:
+def _request(
+    method: str, path: str, body: object = None, *, patch: str = "merge-patch+json", missing_ok: bool = False
+) -> Any:
+    """Return the object of the response. With `missing_ok`, it is empty if the object does not exist."""
     try:
         # Kubernetes replaces the token before it expires, so it is read each time.
         namespace, token = ((ACCOUNT / name).read_text().strip() for name in ("namespace", "token"))
-        headers = {"authorization": f"Bearer {token}", "content-type": "application/merge-patch+json"}
+        headers = {"authorization": f"Bearer {token}", "content-type": f"application/{patch}"}
         connection = HTTPSConnection(
             os.environ["KUBERNETES_SERVICE_HOST"],
             int(os.environ["KUBERNETES_SERVICE_PORT"]),
@@ -52,9 +74,12 @@ def _request(method: str, path: str, body: str | None = None) -> Any:
             context=ssl.create_default_context(cafile=ACCOUNT / "ca.crt"),
         )
         try:
-            connection.request(method, f"/api/v1/namespaces/{namespace}/{path}", body, headers)
+            text = None if body is None else json.dumps(body)
+            connection.request(method, f"/api/v1/namespaces/{namespace}/{path}", text, headers)
             answer = connection.getresponse()
-            if answer.status != 200:
+            if missing_ok and answer.status == HTTPStatus.NOT_FOUND:
+                return {}
+            if answer.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
                 raise HTTPException(f"{answer.status} {answer.reason}")
             return json.load(answer)
         finally:

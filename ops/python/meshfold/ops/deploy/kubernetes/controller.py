@@ -12,7 +12,7 @@ from meshfold.mesh.protocol.voters import VoterListing
 from meshfold.ops.deploy.kubernetes import api
 from meshfold.ops.deploy.kubernetes.plan import gone_members, of_fleet, voter_changes
 from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
-from meshfold.ops.deploy.kubernetes.prepare import authority_of
+from meshfold.ops.deploy.kubernetes.prepare import authority_of, publish_mesh
 from meshfold.ops.deploy.kubernetes.probes import leads
 from meshfold.ops.deploy.kubernetes.release_rules import apply_rules
 from meshfold.ops.deploy.kubernetes.tokens import renew_tokens
@@ -45,6 +45,7 @@ class Controller:
         """
         if (node := pod.node()) is None:
             return
+        publish_mesh(pod)
         pod.publish({f"node.{pod.ordinal}": node})
         authority = authority_of(pod)
         if authority is None or not leads(self._port):
@@ -54,14 +55,22 @@ class Controller:
         # A NATS server that starts must know the revoked logins.
         pod.publish({"accounts.conf": authority.accounts.config()})
         pods = {name: api.running_pods(worker.selector) for name, worker in pod.plan.workers.items()}
-        if self._checked == (pod.entries, pods) and time.monotonic() < self._next_check:
+        has_passphrase = pod.has_passphrase()
+        if (
+            self._checked == (pod.plan, pod.entries, pods, has_passphrase)
+            and time.monotonic() < self._next_check
+        ):
             return
         # First, so that a new kind of workers has its rights when it gets its token.
         has_rules = apply_rules(pod)
         renew_tokens(pod)
-        _change_voters(pod)
-        settled = self._retire_members(pod, pods) and has_rules and self._checked == (pod.entries, pods)
-        self._checked = pod.entries, pods
+        _change_voters(pod, has_passphrase)
+        all_alive = self._retire_members(pod, pods)
+        if pod.plan.generate_passphrase:
+            _protect_passphrase(pod, has_passphrase)
+        checked = pod.plan, pod.entries, pods, has_passphrase
+        settled = all_alive and has_rules and self._checked == checked
+        self._checked = checked
         self._next_check = time.monotonic() + (CHECK_S if settled else GONE_S)
 
     def _retire_members(self, pod: VoterPod, pods: dict[str, list[str]]) -> bool:
@@ -92,12 +101,34 @@ def _wanted_voters(pod: VoterPod) -> list[str | None]:
     return [pod.entries.get(f"node.{ordinal}") for ordinal in range(pod.plan.voters)]
 
 
-def _change_voters(pod: VoterPod) -> None:
+def _protect_passphrase(pod: VoterPod, has_passphrase: bool) -> None:
+    """Make the generated passphrase immutable, or report its loss now, and not only when a voter has to be replaced."""
+    if has_passphrase:
+        api.make_immutable(pod.plan.root_secret)
+    else:
+        log.error(
+            "the Secret %s has no entry %s: create it again from your copy of the passphrase. "
+            "Without it, no voter can be changed and no backup can be restored",
+            pod.plan.root_secret,
+            pod.plan.root_entry,
+        )
+
+
+def _change_voters(pod: VoterPod, has_passphrase: bool) -> None:
     voters = pod.read(VoterListing, "voter", "ls").voters
     wanted = _wanted_voters(pod)
     # A learner is a voter that is still being added. Adding it again continues that.
     responds = {row.name: row.responds for row in voters if row.role != "learner" or row.name not in wanted}
-    for verb, name in voter_changes(wanted, responds):
+    changes = voter_changes(wanted, responds)
+    if changes and not has_passphrase:
+        log.error(
+            "cannot %s: put the passphrase of the root key into the entry %s of the Secret %s",
+            ", ".join(f"{verb} {name}" for verb, name in changes),
+            pod.plan.root_entry,
+            pod.plan.root_secret,
+        )
+        return
+    for verb, name in changes:
         for key in [key for key, node in pod.entries.items() if key.startswith("node.") and node == name]:
             if verb == "remove":
                 # If the pod returns with its volume, it must join as a new node.

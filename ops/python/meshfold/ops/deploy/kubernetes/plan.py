@@ -25,7 +25,7 @@ class Worker(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The values of a release that concern the controller. The chart writes them into the release's Secret."""
+    """The values of a release that concern the controller. The chart renders them into a Secret of its own."""
 
     mesh: str
     #: where pods reach the NATS servers

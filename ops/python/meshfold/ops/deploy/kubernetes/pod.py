@@ -1,4 +1,4 @@
-"""A voter's pod as its controller sees it: the node's folder, and the Secret that all pods of the release share."""
+"""A voter's pod as its controller sees it: the node's folder, the plan, and the Secret that all pods of the release share."""
 
 from __future__ import annotations
 
@@ -27,27 +27,29 @@ COMMAND_S: Final = 180.0
 class VoterPod:
     """One look at a pod and its release. The constructor and every method raise `ConfigError` if they fail.
 
-    :param secret: name of the release's Secret
+    :param secret: name of the release's Secret, which only the controller writes. The chart's plan is in `SECRET-plan`
     :param name: name of the pod, which ends with its ordinal
     :param folder: the state folder of its node
     """
 
     def __init__(self, secret: str, name: str, folder: Path) -> None:
-        self._secret = secret
+        self.secret = secret
         self.ordinal = int(name.rpartition("-")[2])
         self.folder = folder
         self.entries = {key: raw.decode() for key, raw in api.read_secret(secret).items()}
-        self.plan = msgspec.json.decode(self.entries["plan"], type=Plan)
+        if (plan := api.read_secret(f"{secret}-plan").get("plan")) is None:
+            raise ConfigError(f"the Secret {secret}-plan has no plan", fix="run `helm upgrade` to restore it")
+        self.plan = msgspec.json.decode(plan, type=Plan)
 
     def publish(self, entries: dict[str, str]) -> None:
         """Write entries to the release's Secret, unless it has them."""
         if not entries.items() <= self.entries.items():
-            api.update_secret(self._secret, {key: text.encode() for key, text in entries.items()})
+            api.update_secret(self.secret, {key: text.encode() for key, text in entries.items()})
             self.entries |= entries
 
     def delete(self, *keys: str) -> None:
         """Delete entries from the release's Secret."""
-        api.update_secret(self._secret, dict.fromkeys(keys))
+        api.update_secret(self.secret, dict.fromkeys(keys))
         self.entries = {key: text for key, text in self.entries.items() if key not in keys}
 
     def context(self) -> Context | None:
@@ -59,6 +61,10 @@ class VoterPod:
         """Return the name of the pod's node, or None if it has not joined."""
         context = self.context()
         return None if context is None else context.member or Identity.parse(context.voters[0]).name
+
+    def has_passphrase(self) -> bool:
+        """Whether the Secret of the root key has the passphrase."""
+        return bool(api.read_secret(self.plan.root_secret).get(self.plan.root_entry))
 
     def passphrase(self) -> bytes:
         """Return the passphrase of the root key. It is never written to the pod's files."""

@@ -16,7 +16,7 @@ from meshfold.ops.deploy.kubernetes import api
 from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
 from meshfold.security.keys import load_secret
 
-__all__ = ("authority_of", "prepare")
+__all__ = ("authority_of", "prepare", "publish_mesh")
 
 
 def prepare(pod: VoterPod, token_file: Path) -> None:
@@ -31,42 +31,55 @@ def prepare(pod: VoterPod, token_file: Path) -> None:
         shutil.rmtree(pod.folder)
     if pod.context() is None and pod.ordinal == 0 and "cluster" not in pod.entries:
         _create_mesh(pod)
-    if (context := pod.context()) is not None:
-        _resume(pod, context.cluster.hex())
-    elif token := pod.entries.get(f"token.voter-{pod.ordinal}"):
-        write_private(token_file, token.encode())
-    else:
+    if pod.context() is not None:
+        publish_mesh(pod)
+        return
+    if pod.ordinal == 0:
+        log.warning(
+            "the volume is empty, so this pod joins the mesh of the Secret %s. If the volumes of all voters are gone, "
+            "restore a backup, or uninstall the release and delete that Secret to create a new mesh",
+            pod.secret,
+        )
+    if not (token := pod.entries.get(f"token.voter-{pod.ordinal}")):
         raise ConfigError("no join token for this pod yet", fix="the leading voter creates it")
+    write_private(token_file, token.encode())
 
 
 def _create_mesh(pod: VoterPod) -> None:
     plan = pod.plan
-    if plan.generate_passphrase and plan.root_entry not in api.read_secret(plan.root_secret):
+    if plan.generate_passphrase and not pod.has_passphrase():
         api.update_secret(plan.root_secret, {plan.root_entry: secrets.token_urlsafe(32).encode()})
     lock = RootLock(passphrase=pod.passphrase())
     init_mesh(pod.folder, lock, mesh=plan.mesh, voters=["voter-0"], url=plan.url, if_missing=True)
     log.info("created the mesh %s", plan.mesh)
 
 
-def _resume(pod: VoterPod, cluster: str) -> None:
-    """Check that the volume belongs to the release. In a new release, publish what the NATS servers need."""
+def publish_mesh(pod: VoterPod) -> None:
+    """Write each entry that pods need to start and that the release's Secret lacks. Only a voter can derive them.
+
+    :raises ConfigError: if the volume belongs to another mesh, or the Kubernetes API fails
+    """
+    if (context := pod.context()) is None:
+        return
+    cluster = context.cluster.hex()
     if pod.entries.get("cluster", cluster) != cluster:
         raise ConfigError(
-            f"the volume of pod {pod.ordinal} belongs to another mesh than the release",
-            fix="delete the volumes of the mesh that you do not want, and install the release again",
+            f"the volume of pod {pod.ordinal} belongs to another mesh than the Secret {pod.secret}",
+            fix="uninstall the release, delete that Secret and the volumes of the mesh that you do not want, and install it again",
         )
-    authority = authority_of(pod)
-    if authority is not None and "accounts.conf" not in pod.entries:
-        # Every voter derives the same password, so it does not matter which of them writes last.
-        # The servers see it, so it comes from a random key, and says nothing about the passphrase.
-        password = hmac.new(load_secret(authority.path / "issuer" / SYSTEM_KEY), b"route password", "sha256")
-        pod.publish(
-            {
-                "cluster": cluster,
-                "accounts.conf": authority.accounts.config(),
-                "route-password": f"p{password.hexdigest()}",
-            }
-        )
+    if pod.entries.keys() >= {"cluster", "accounts.conf", "route-password"}:
+        return
+    if (authority := authority_of(pod)) is None:
+        return
+    # Every voter derives the same password, so it does not matter which of them writes last.
+    # The servers see it, so it comes from a random key, and says nothing about the passphrase.
+    password = hmac.new(load_secret(authority.path / "issuer" / SYSTEM_KEY), b"route password", "sha256")
+    derived = {
+        "cluster": cluster,
+        "accounts.conf": authority.accounts.config(),
+        "route-password": f"p{password.hexdigest()}",
+    }
+    pod.publish({key: text for key, text in derived.items() if key not in pod.entries})
 
 
 def authority_of(pod: VoterPod) -> AuthorityFolder | None:
