@@ -4,9 +4,13 @@
 #
 # BASE is the base of the final image. It needs Python 3.11 or newer with venv, GNU coreutils and find, and glibc 2.34 or newer (Debian 12, RHEL 9).
 # BUILDER compiles the wheels. It needs Rust 1.90 or newer and a C linker. If it has no Python, Python is installed with apt.
-# Both must have the same architecture. BuildKit is not needed, so older Docker engines can build the image too.
+# NATS is the official image from which /nats-server is copied. A node starts it for `meshfold up`, and for a link with `listen`.
+# All must have the same architecture. BuildKit is not needed, so older Docker engines can build the image too.
 ARG BASE=python:3.11-slim
 ARG BUILDER=rust:1-slim-bookworm
+ARG NATS=nats:2.15.4
+
+FROM ${NATS} AS nats
 
 # The engine takes minutes to compile. It gets only its own sources, so that a change to the Python code does not repeat that.
 FROM ${BUILDER} AS engine-sources
@@ -32,6 +36,7 @@ FROM ${BASE} AS environment
 RUN python3 -m venv /opt/meshfold
 COPY tools/requirements/run.txt /tmp/run.txt
 RUN /opt/meshfold/bin/pip install --no-cache-dir --disable-pip-version-check --no-compile --require-hashes -r /tmp/run.txt
+COPY --from=nats /nats-server /opt/meshfold/bin/
 COPY --from=wheels /dist /src/Cargo.lock /src/tools/sbom.py /tmp/dist/
 # To keep the image small, bytecode has lines but no columns, and large packages that a node does not import get none.
 # Type stubs and the sources of compiled modules are removed, and so is the part of zstandard for PyPy.
@@ -41,8 +46,9 @@ RUN /opt/meshfold/bin/pip install --no-cache-dir --disable-pip-version-check --n
     && rm -f zstandard/*cffi* \
     && find . \( -name '*.py[ix]' -o -name '*.px[di]' \) -delete \
     && /opt/meshfold/bin/python -X no_debug_ranges -m compileall -q \
-        -x '/(meshfold/testing|pycparser|pydantic/v1|pygments/lexers|pygments/styles)/' "$PWD" \
-    && /opt/meshfold/bin/python /tmp/dist/sbom.py /tmp/dist/Cargo.lock >/opt/meshfold/sbom.cdx.json
+        -x '/(cffi|meshfold/testing|pycparser|pydantic/v1|pygments/lexers|pygments/styles|pymodbus/server)/|/psutil/_ps(aix|bsd|osx|sunos|windows)' \
+        "$PWD" \
+    && /opt/meshfold/bin/python /tmp/dist/sbom.py /tmp/dist/Cargo.lock /opt/meshfold/bin/nats-server >/opt/meshfold/sbom.cdx.json
 
 # Remove debug information. The result is one tree, because COPY does not keep the mode of the folder that it is given.
 FROM ${BUILDER} AS files

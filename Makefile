@@ -36,7 +36,7 @@ bootstrap: packages
 	tools/bootstrap.sh engine
 
 up:
-	tools/bootstrap.sh run engine
+	tools/bootstrap.sh run server engine
 	exec $(BIN)/meshfold up $(ARGS)
 
 test: bootstrap

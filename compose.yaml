@@ -34,7 +34,7 @@ services:
     network_mode: none
 
   nats:
-    image: ${NATS_IMAGE:-nats:2.14-alpine}
+    image: ${NATS_IMAGE:-nats:2.15.4}
     command: ["-c", /broker/nats-server.conf]
     user: "65532:65532"
     read_only: true

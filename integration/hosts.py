@@ -1,4 +1,4 @@
-"""`Host`: a machine with a network, users, `/etc` and `/var/lib` of its own, on which units can be installed and run.
+"""`Host`: a machine with a network, users, `/etc`, `/usr/local/bin` and `/var/lib` of its own, on which units can be installed and run.
 
 It has no systemd. A stand-in for `systemctl` notes what it is asked, and the host starts the command of a unit as the unit's user.
 """
@@ -44,18 +44,26 @@ class Host(Machine):
         super().__init__(folder)
         self.python = python
         self._units: dict[str, subprocess.Popen[str]] = {}
-        for name in ("bin", "etc", "etc-work", "var-lib"):
+        for name in ("bin", "etc", "etc-work", "local-bin", "local-bin-work", "var-lib"):
             (folder / name).mkdir()
         (folder / "bin/systemctl").write_text(f'#!/bin/sh\necho "$@" >> {folder}/systemctl-calls\n')
         (folder / "bin/systemctl").chmod(0o755)
-        self.environ = {"PATH": f"{folder}/bin:/usr/sbin:{os.environ['PATH']}", "PYTHONPATH": "/var/lib/app"}
+        self.environ = {
+            "PATH": f"{folder}/bin:/usr/local/bin:/usr/sbin:{os.environ['PATH']}",
+            "PYTHONPATH": "/var/lib/app",
+        }
         overlay = f"lowerdir=/etc,upperdir={folder}/etc,workdir={folder}/etc-work"
+        local_bin = f"lowerdir=/usr/local/bin,upperdir={folder}/local-bin,workdir={folder}/local-bin-work"
+        # The host must run the nats-server that is installed on it, so the one for development is hidden.
+        development_server = Path(python).with_name("nats-server")
         needed = [Path(sys.base_prefix).resolve(), CHECKOUT.resolve(), Path(python).parents[2].resolve()]
         steps: list[list[object]] = [
             ["mount", "-t", "overlay", "-o", overlay, "etc", "/etc"],
+            ["mount", "-t", "overlay", "-o", local_bin, "bin", "/usr/local/bin"],
             ["mkdir", "-p", "/etc/systemd/system"],
             ["mount", "--bind", folder / "var-lib", "/var/lib"],
             *_open_to_all_users(needed, folder),
+            ["mount", "--bind", "/dev/null", development_server],
             ["echo", "ready"],
             ["exec", "cat"],
         ]

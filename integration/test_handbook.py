@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+import nats_release
 import pytest
 from hosts import Host
 from machines import wait_for
@@ -67,7 +68,7 @@ def section_of(page: str, section: str) -> str:
 def commands_in(text: str) -> list[tuple[str, str, str]]:
     """Return the host, the prompt and the line of each command. The host is empty for a command that runs on each one."""
     blocks = "".join(re.findall(r"```console\n(.*?)```", text, re.DOTALL))
-    commands = re.findall(r"^([a-e]?)([$#]) (.*)$", blocks, re.MULTILINE)
+    commands = re.findall(r"^([a-e]?|clone)([$#]) (.*)$", blocks, re.MULTILINE)
     assert commands and len(commands) == len(blocks.splitlines())
     return commands
 
@@ -97,6 +98,7 @@ class Plant:
             self.hosts[name] = Host(self._folder / name, space, python)
             if name not in REPLACES:
                 self.plug(name)
+        self._install_nats()
         for name in "bc":
             self.run(name, "#", "meshfold new app")
             self.run(name, "#", "mv app /var/lib/app")
@@ -105,6 +107,21 @@ class Plant:
         source = Path(__file__).with_name("wrong_clock.c")
         self.run("c", "#", f"cc -shared -fPIC -o /var/lib/clock.so {source}")
         self.hosts["c"].via += ("LD_PRELOAD=/var/lib/clock.so",)
+
+    def _install_nats(self) -> None:
+        """Follow the handbook, with a mirror whose release is built from the official Go module."""
+        built = subprocess.run(
+            [nats_release.CHECKOUT / "tools/build_nats.sh"], stdout=subprocess.PIPE, text=True, check=True
+        )
+        nats_release.publish(self._folder / "mirror", Path(built.stdout.strip()))
+        download, *_, install = (
+            line for _, _, line in commands_in(section_of("three-hosts.md", "Prepare each host"))
+        )
+        assert download == "tools/download_nats.sh dist"
+        nats_release.download(self._folder / "mirror", self._folder / "dist").check_returncode()
+        for name, host in self.hosts.items():
+            (host.folder / "dist").symlink_to(self._folder / "dist")
+            self.run(name, "#", install.replace("/opt/meshfold/bin", str(Path(host.python).parent)))
 
     def plug(self, host: str) -> None:
         ip(f"-n {self._switch} link set to-{host} master switch up")
@@ -226,7 +243,7 @@ def test_the_set_up_has_five_apps_and_at_most_25_commands() -> None:
     followed = [
         command for section in SET_UP for command in commands_in(section_of("three-hosts.md", section))
     ]
-    assert [command for command in commands if command[0]] == followed
+    assert [command for command in commands if command[0] in ADDRESSES] == followed
     assert not any(re.search("[|;&`]|[$][(]", line) for _, _, line in commands), (
         "a line hides a second command"
     )
@@ -309,6 +326,8 @@ def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_four
     for section in SET_UP:
         plant.follow("three-hosts.md", section)
     check_users(plant)
+    unit = plant.hosts["a"].path("/etc/systemd/system/meshfold-nats.service").read_text()
+    assert "/usr/local/bin/nats-server" in unit
     plant.invite_to_edge("edge", at="b")
     plant.hosts["edge"].start_meshfold(
         "node", "run", "--dir=node", "--token-file=edge.token", "--app=sampler"

@@ -13,12 +13,12 @@ tools/wheels.sh "$place/dist"
 pytest=$(grep -o '^pytest==[^ ]*' tools/requirements/dev.txt)
 if command -v uv >/dev/null && uv --version >/dev/null 2>&1; then
     uv venv --quiet --python .venv/bin/python "$place/venv"
-    uv pip install --quiet --python "$place/venv/bin/python" --require-hashes -r tools/requirements/run.txt
+    uv pip install --quiet --python "$place/venv/bin/python" --require-hashes -r tools/requirements/run.txt -r tools/requirements/server.txt
     uv pip install --quiet --python "$place/venv/bin/python" --no-deps "$place"/dist/*.whl
     uv pip install --quiet --python "$place/venv/bin/python" "$pytest"
 else
     .venv/bin/python -m venv "$place/venv"
-    "$place/venv/bin/pip" install --quiet --require-hashes -r tools/requirements/run.txt
+    "$place/venv/bin/pip" install --quiet --require-hashes -r tools/requirements/run.txt -r tools/requirements/server.txt
     "$place/venv/bin/pip" install --quiet --no-deps "$place"/dist/*.whl
     "$place/venv/bin/pip" install --quiet "$pytest"
 fi

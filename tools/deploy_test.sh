@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Run the tests of `make test-deploy`: tools/deploy_test.sh [ARGUMENTS OF PYTEST]
 #
-# Builds Jaeger and the image, runs the tests with the marker `deploy`, and then the chart on a real Kubernetes. Needs Go,
+# Builds Jaeger, nats-server and the image, runs the tests with the marker `deploy`, and then the chart on a real Kubernetes. Needs Go,
 # micromamba, and root on Debian. A Docker engine is started if none runs, and stopped at the end.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -17,6 +17,8 @@ chmod 755 "$programs"
 export PATH="$PATH:$programs"
 MESHFOLD_TEST_JAEGER=$(tools/build_jaeger.sh)
 export DOCKER_HOST MESHFOLD_TEST_JAEGER MESHFOLD_TEST_IMAGE=meshfold-test/node:ci
+MESHFOLD_TEST_NATS_IMAGE=$(tools/nats_image.sh)
+export MESHFOLD_TEST_NATS_IMAGE
 tools/image.sh "$MESHFOLD_TEST_IMAGE"
 
 echo "test-deploy: hosts, NATS servers, the image, containers and Jaeger" >&2

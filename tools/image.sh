@@ -3,7 +3,7 @@
 #
 # Uses the base images of the Dockerfile if the engine has them, or if MESHFOLD_TEST_PULL=1 allows to pull them. Otherwise it
 # first creates two base images from Debian packages (with debootstrap, which needs root) and the Rust toolchain of this
-# machine. The engine keeps them as meshfold-test/base and meshfold-test/builder.
+# machine. The engine keeps them as meshfold-test/base and meshfold-test/builder. tools/nats_image.sh provides the image with nats-server.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 tag=${1:?usage: tools/image.sh TAG}
@@ -50,7 +50,8 @@ if [[ ${MESHFOLD_TEST_PULL:-} != 1 ]] && ! { has "$(default_of BASE)" && has "$(
     if ! { has "$base" && has "$builder"; }; then make_bases; fi
     bases=(--build-arg "BASE=$base" --build-arg "BUILDER=$builder")
 fi
+nats=$(tools/nats_image.sh)
 echo "image: building $tag" >&2
 # Use the network of this machine, so that the build can reach the same package registries.
-docker build --network host "${bases[@]}" --label meshfold.test=image --tag "$tag" . \
+docker build --network host "${bases[@]}" --build-arg "NATS=$nats" --label meshfold.test=image --tag "$tag" . \
     2> >(sed '/^DEPRECATED: The legacy builder/,/^$/d' >&2)

@@ -1,12 +1,13 @@
-"""Print a software bill of materials in CycloneDX 1.5: python tools/sbom.py Cargo.lock
+"""Print a software bill of materials in CycloneDX 1.5: python tools/sbom.py Cargo.lock NATS_SERVER
 
-It lists the packages of the Python that runs it, and the crates of the lock file, including those that only build or test the engine.
+It lists the packages of the Python that runs it, that nats-server, and the crates of the lock file, including those that only build or test the engine.
 The image runs it, so it uses only the standard library.
 """
 
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
 import tomllib
 from importlib.metadata import distributions
@@ -18,11 +19,15 @@ def component(kind: str, name: str, version: str) -> dict[str, str]:
     return {"type": "library", "name": name, "version": version, "purl": f"pkg:{kind}/{name}@{version}"}
 
 
-def main(lock: str) -> None:
+def main(lock: str, server: str) -> None:
     """Print the document."""
     crates = tomllib.loads(Path(lock).read_text(encoding="utf-8"))["package"]
     parts = {("pypi", package.name.lower().replace("_", "-"), package.version) for package in distributions()}
     parts |= {("cargo", crate["name"], crate["version"]) for crate in crates}
+    version = subprocess.run(
+        [server, "--version"], capture_output=True, text=True, check=True
+    ).stdout.split()[-1]
+    parts.add(("golang", "github.com/nats-io/nats-server/v2", version))
     components = [component(*part) for part in sorted(parts)]
     json.dump(
         {"bomFormat": "CycloneDX", "specVersion": "1.5", "version": 1, "components": components}, sys.stdout
@@ -30,4 +35,4 @@ def main(lock: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])

@@ -58,7 +58,7 @@ jobs:
           path: dist
       - name: Install both wheels, and run a mesh
         run: |
-          pip install --require-hashes --requirement tools/requirements/run.txt
+          pip install --require-hashes --requirement tools/requirements/run.txt --requirement tools/requirements/server.txt
           pip install --no-deps dist/*.whl
           meshfold up --ui --for 5s --json >up.json
           python tools/check_up.py --short up.json

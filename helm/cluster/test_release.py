@@ -30,6 +30,7 @@ ROOT = "demo-meshfold-root"
 MESH = "demo-meshfold-mesh"
 TIMEOUT = f"--timeout={WAIT_S}s"
 IMAGE = os.environ["MESHFOLD_TEST_IMAGE"]
+NATS_IMAGE = os.environ["MESHFOLD_TEST_NATS_IMAGE"]
 #: A checkout of the previous version, and its image.
 PREVIOUS = os.environ.get("MESHFOLD_TEST_PREVIOUS")
 PREVIOUS_IMAGE = "meshfold-test/node:previous"
@@ -51,7 +52,13 @@ VALUES: dict[str, Any] = {
 
 @pytest.fixture(scope="module", autouse=True)
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    running = Cluster(tmp_path_factory.mktemp("cluster"), IMAGE, *([PREVIOUS_IMAGE] if PREVIOUS else []))
+    running = Cluster(
+        tmp_path_factory.mktemp("cluster"), IMAGE, NATS_IMAGE, *([PREVIOUS_IMAGE] if PREVIOUS else [])
+    )
+    # The releases use the default of the chart.
+    if "/" in NATS_IMAGE:
+        official = f"docker.io/library/{NATS_IMAGE.rpartition('/')[2]}"
+        run("ctr", "--namespace=k8s.io", "images", "tag", f"docker.io/{NATS_IMAGE}", official)
     run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
     run("kubectl", "create", "configmap", "app", f"--from-file={HERE / 'numbers_app.py'}")
     yield
@@ -217,6 +224,16 @@ def test_replacing_the_objects_of_the_chart_keeps_the_secrets_and_nats_restarts_
     # Argo CD prunes what has this label and is not rendered.
     tracked = run("kubectl", "get", "secrets", "--selector=app.kubernetes.io/instance=demo", "--output=name")
     assert tracked.split() == [f"secret/{MESH}-plan"]
+
+
+def test_a_nats_server_lets_its_clients_move_before_it_stops() -> None:
+    pod = "pod/demo-meshfold-nats-0"
+    following = ["kubectl", "logs", "--follow", pod]
+    with nothing_lost(), subprocess.Popen(following, stdout=subprocess.PIPE, text=True) as log:
+        assert log.stdout is not None and log.stdout.readline()
+        run("kubectl", "delete", pod)
+        assert "Entering lame duck mode" in log.stdout.read()
+        run("kubectl", "rollout", "status", NATS, TIMEOUT)
 
 
 def test_the_voters_create_a_deleted_secret_of_the_mesh_again() -> None:

@@ -9,7 +9,7 @@ fullnameOverride: ""
 commonLabels: {}
 
 global:
-  # -- Registry of all images. It takes precedence over `image.registry`.
+  # -- Registry of all images. It takes precedence over `image.registry` and `nats.image.registry`.
   imageRegistry: ""
   # -- Names of secrets for pulling images, in addition to `image.pullSecrets`.
   imagePullSecrets: []
@@ -74,8 +74,21 @@ broker:
     # -- Key of the private key of the client certificate in that secret.
     keyKey: ""
 
-# The NATS servers that the chart installs if `broker.url` is empty: one with one voter, else three. They use the image of the nodes.
+# The NATS servers that the chart installs if `broker.url` is empty: one with one voter, else three.
 nats:
+  image:
+    # -- Registry of the servers' image.
+    registry: docker.io
+    # -- Repository of that image. The default is the official image of NATS. Another one must have `nats-server` on its PATH.
+    repository: library/nats
+    # -- Tag of that image: the version of nats-server. `latest` is allowed only with `dev.enabled`.
+    tag: 2.15.4
+    # -- Digest of that image (`sha256:...`). It takes precedence over the tag.
+    digest: ""
+    # -- When to pull that image: IfNotPresent, Always or Never.
+    pullPolicy: IfNotPresent
+    # -- Names of secrets for pulling that image, in addition to `image.pullSecrets`.
+    pullSecrets: []
   # -- Size of each server's volume, for durable routes. The other settings of the volume are those of the voters.
   storageSize: 8Gi
   # -- How often a server syncs durable routes to disk: a duration, or `always`.

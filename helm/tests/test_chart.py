@@ -285,6 +285,19 @@ def test_a_server_accepts_the_rendered_configuration(chart: Chart, tmp_path: Pat
     subprocess.run([server.find_server(), "-t", "-n", "a", "-c", tmp_path / "nats.conf"], env=env, check=True)
 
 
+def test_the_servers_run_the_official_image_and_no_other_program_in_it(chart: Chart) -> None:
+    def server(values: dict[str, Any]) -> Any:
+        spec = pods(chart.render(BUNDLED | values))["StatefulSet", f"{RELEASE}-meshfold-nats"]
+        (container,) = spec["containers"]
+        return container
+
+    container = server({"image": FULL["image"]})
+    assert container["image"].startswith("docker.io/library/nats:2.")
+    assert container["command"][0] == container["lifecycle"]["preStop"]["exec"]["command"][0] == "nats-server"
+    mirrored = server({"global": {"imageRegistry": "mirror.example"}, "nats": {"image": {"tag": "2-alpine"}}})
+    assert mirrored["image"] == "mirror.example/library/nats:2-alpine"
+
+
 def test_the_controller_creates_the_token_that_each_worker_mounts(chart: Chart) -> None:
     import msgspec
     from meshfold.ops.deploy.kubernetes.plan import Plan

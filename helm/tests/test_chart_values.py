@@ -35,6 +35,8 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"voters": {"persistence": {"enabled": False}}}, "voters.persistence.enabled: without a volume"),
     ({"broker": {"auth": {"method": "none"}}}, "'/broker/auth/method': value must be one of"),
     ({"image": {"tag": "latest"}}, "image.tag: latest can change at any time"),
+    ({"nats": {"image": {"tag": "latest"}}}, "nats.image.tag: set a version or a digest"),
+    ({"nats": {"image": {"tag": ""}}}, "nats.image.tag: set a version or a digest"),
     ({"podSecurityContext": {"runAsUser": 0}}, "'/podSecurityContext/runAsUser': minimum"),
     (
         {"podSecurityContext": {"runAsNonRoot": False}},
@@ -179,6 +181,9 @@ OTHERS: dict[str, Any] = {
     "broker.url": "nats://other:4222",
     "broker.auth.method": "creds",
     "broker.externalUrl": "nats://other:4222",
+    "nats.image.digest": "sha256:" + "b" * 64,
+    "nats.image.pullPolicy": "Always",
+    "nats.image.pullSecrets": ["pull"],
     "nats.storageSize": "9Gi",
     "nats.syncInterval": "always",
     "nats.service.type": "NodePort",

@@ -49,6 +49,14 @@ image: "{{ $name }}{{ if $digest }}@{{ $digest }}{{ else }}:{{ default $.Chart.A
 imagePullPolicy: {{ $image.pullPolicy }}
 {{- end -}}
 
+{{/* The image of the NATS servers. It inherits nothing from the image of the nodes. Argument: $. */}}
+{{- define "meshfold.natsImage" -}}
+{{- $image := .Values.nats.image -}}
+{{- $name := list (default $image.registry .Values.global.imageRegistry) $image.repository | compact | join "/" -}}
+image: "{{ $name }}{{ if $image.digest }}@{{ $image.digest }}{{ else }}:{{ $image.tag }}{{ end }}"
+imagePullPolicy: {{ $image.pullPolicy }}
+{{- end -}}
+
 {{- define "meshfold.brokerUrl" -}}
 {{- default (printf "nats://%s-nats:4222" (include "meshfold.fullname" .)) .Values.broker.url -}}
 {{- end -}}

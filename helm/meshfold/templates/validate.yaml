@@ -4,6 +4,11 @@
 {{- if and (eq .Values.image.tag "latest") (not .Values.image.digest) (not $dev) -}}
 {{- fail "image.tag: latest can change at any time: set a version or a digest, or dev.enabled=true for experiments" -}}
 {{- end -}}
+{{- with .Values.nats.image -}}
+{{- if and (not .digest) (or (not .tag) (and (eq .tag "latest") (not $dev))) -}}
+{{- fail "nats.image.tag: set a version or a digest. latest can change at any time, and needs dev.enabled=true" -}}
+{{- end -}}
+{{- end -}}
 {{- range .Values.extraVolumes -}}
 {{- if and .hostPath (not $dev) -}}
 {{- fail (printf "extraVolumes: %s is a hostPath volume, which the restricted Pod Security Standard does not allow: use another kind of volume, or set dev.enabled=true for experiments" .name) -}}

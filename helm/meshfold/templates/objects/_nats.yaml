@@ -45,11 +45,12 @@ spec:
       annotations:
         checksum/config: {{ include "meshfold.natsConfig" . | sha256sum }}
     spec:
-      {{- include "meshfold.podBasics" (list $ .Values.voters) | nindent 6 }}
+      {{- include "meshfold.podBasics" (list $ (merge (dict "image" .Values.nats.image) .Values.voters)) | nindent 6 }}
       {{- include "meshfold.spread" $component | nindent 6 }}
       containers:
         - name: nats
-          {{- include "meshfold.image" (list $ dict) | nindent 10 }}
+          {{- include "meshfold.natsImage" . | nindent 10 }}
+          # The official image has no other program, not even a shell. Each of its variants has nats-server on the PATH.
           command: [nats-server, --config, /etc/nats/nats-server.conf, --name, $(POD_NAME)]
           env:
             - name: POD_NAME
@@ -68,8 +69,8 @@ spec:
           readinessProbe: {httpGet: {path: "/healthz?js-server-only=true", port: monitor}, periodSeconds: 5, timeoutSeconds: 5}
           livenessProbe: {httpGet: {path: "/healthz?js-enabled-only=true", port: monitor}, periodSeconds: 30, timeoutSeconds: 5}
           lifecycle:
-            # SIGUSR2 makes the server ask its clients to move to another one. It exits when they have left.
-            preStop: {exec: {command: [sh, -c, "kill -USR2 1"]}}
+            # In lame duck mode, the server asks its clients to move to another one. It exits when they have left.
+            preStop: {exec: {command: [nats-server, --signal, ldm=1]}}
           resources: {{- toYaml .Values.nats.resources | nindent 12 }}
           securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
           volumeMounts:
