@@ -278,6 +278,7 @@ def test_a_server_accepts_the_rendered_configuration(chart: Chart, tmp_path: Pat
     assert f"max_control_line: {server.CONTROL_LINE_BYTES}\nmax_payload: {server.PAYLOAD_BYTES}\n" in text
     spec = objects["StatefulSet", f"{RELEASE}-meshfold-nats"]["spec"]
     assert spec["replicas"] == min(voters, 3)
+    assert f'sync_interval: "{"always" if voters == 1 else "1s"}"' in text
     authority = AuthorityFolder.found(tmp_path / "authority", bytes(16), RootLock(key=bytes(32)), 0)
     (tmp_path / "accounts.conf").write_text(authority.accounts.config())
     (tmp_path / "nats.conf").write_text(text)

@@ -185,7 +185,7 @@ OTHERS: dict[str, Any] = {
     "nats.image.pullPolicy": "Always",
     "nats.image.pullSecrets": ["pull"],
     "nats.storageSize": "9Gi",
-    "nats.syncInterval": "always",
+    "nats.syncInterval": "5s",
     "nats.service.type": "NodePort",
     "workers": [],
     "rules": {"nodes": {}},

@@ -104,15 +104,16 @@ spec:
 {{- end }}
 
 {{- define "meshfold.natsConfig" -}}
+{{- $clustered := gt (int .Values.voters.replicas) 1 -}}
 listen: 4222
 http: 8222
 max_control_line: 65536
 max_payload: 1048576
 lame_duck_grace_period: 10s
 lame_duck_duration: 30s
-jetstream { store_dir: /var/lib/meshfold, sync_interval: {{ .Values.nats.syncInterval | quote }} }
+jetstream { store_dir: /var/lib/meshfold, sync_interval: {{ .Values.nats.syncInterval | default (ternary "1s" "always" $clustered) | quote }} }
 include accounts.conf
-{{- if gt (int .Values.voters.replicas) 1 }}
+{{- if $clustered }}
 cluster {
   name: meshfold
   port: 6222
