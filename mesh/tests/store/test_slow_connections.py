@@ -232,7 +232,10 @@ async def test_a_reader_with_a_backlog_uses_most_of_a_slow_connection(
     with office.connection(bytes_per_s):
         office.read(reader)
         await office.has_all(3 * seconds)
-    utilisation = office.sent_bytes / office.elapsed_s / bytes_per_s
+    # A singleton reads back its commits, too.
+    useful_bytes = office.received_bytes if reader is singleton else office.sent_bytes
+    assert useful_bytes < 1.5 * office.sent_bytes
+    utilisation = useful_bytes / office.elapsed_s / bytes_per_s
     record_property("utilisation", round(utilisation, 2))
     assert utilisation >= UTILISATION_MIN
     assert not losses(office.mesh)
@@ -398,7 +401,7 @@ async def test_a_member_cannot_pull_from_the_consumer_of_another(
 async def test_an_outbox_with_a_backlog_uses_most_of_a_slow_connection(
     office: Office, record_property: Record, bytes_per_s: int, routes: int
 ) -> None:
-    size_bytes = (40 if bytes_per_s == KBIT_256 else 8) * bytes_per_s
+    size_bytes = (40 if bytes_per_s == KBIT_256 else 20) * bytes_per_s
     bridges = [await office.node.share(route).ready() for route in BLOBS[:routes]]
 
     def is_stored() -> bool:
