@@ -20,6 +20,9 @@ IDLE_S: Final = 1.0
 WINDOW_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The factor by which it grows in one round trip at most.
 GROWTH_MAX: Final = 4.0
+#: Above this throughput, delays come from busy processes rather than from the network, so longer ones are accepted.
+FAST_BYTES_PER_S: Final = 16_000_000
+FAST_QUEUE_S: Final = 0.4
 #: Transfers that take less than so many round trips, and seconds, overlap although the window has no room for two.
 OVERLAP_ROUND_TRIPS: Final = 4
 OVERLAP_S_MAX: Final = 1.0
@@ -146,10 +149,12 @@ class CongestionWindow:
 
     def _adjust(self, transfer: Transfer) -> None:
         round_trip_s = self.round_trip_s
-        queue_s = max(self._queue_s, self._queue_round_trips * round_trip_s)
         elapsed_s = max(_now() - transfer.began_at, 1e-6)
         delivered_bytes = self._delivered_bytes - transfer.delivered_bytes
         bytes_per_s = delivered_bytes / elapsed_s
+        queue_s = max(self._queue_s, self._queue_round_trips * round_trip_s)
+        if bytes_per_s > FAST_BYTES_PER_S:
+            queue_s = max(queue_s, FAST_QUEUE_S)
         queued_s = elapsed_s - round_trip_s
         self.is_congested = queued_s >= queue_s
         if not self.is_congested:
