@@ -545,6 +545,7 @@ impl Engine {
     pub fn publish_plain(&mut self, route: usize, payload: Payload, now: Moment) -> Event {
         self.read_clocks(now);
         let event = self.make_plain(route, Some(payload), now);
+        self.origin = Some((route, event.id()));
         match Brief::published(&event) {
             Some(brief) => self.arrive_brief(route, brief, true),
             None => self.arrive(route, &Arc::new(event.clone())),

@@ -45,6 +45,20 @@ def charged(build: Callable[[Graph], Pipeline[Any]], *, at_once: bool) -> tuple[
         return numbers, [text for _, text in graph.failures()[1]]
 
 
+def test_a_failure_is_charged_to_an_event_of_the_graph_itself() -> None:
+    with Graph() as graph:
+        # A shared route has a tap, so its events are never deferred.
+        graph.links.tap(IN, own=True)
+        graph.pipe(IN).map(lambda number: 1 // number).into(OUT)
+        source = IN.addr.tag, graph.producer, graph.incarnation
+        watch_failed(graph, *source)
+        for number in (1, 0, 1, 0):
+            graph.publish(IN, number)
+        graph.publish(IN, 0, key="a")
+        graph.publish_many(IN, [1] * 99 + [0])
+        assert list(take_failed(graph, *source)) == [2, 4, 5, 105]
+
+
 #: Pipelines that fail for the first event when the second arrives, and how the message ends.
 EARLIER: dict[str, tuple[Callable[[Graph], Pipeline[Any]], str]] = {
     "timer": (lambda graph: graph.pipe(IN).process(wait, 0, on_timer=broken), "key 'a' for time 11)"),

@@ -66,6 +66,7 @@ impl Engine {
             common,
         );
         let mut execution = Execution::default();
+        execution.first = Some((route, first));
         self.land_loads(&mut execution, route, vec![Load::Chunk(chunk, landing)]);
         self.travel(execution);
         Some(first.seq)

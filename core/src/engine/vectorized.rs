@@ -47,7 +47,7 @@ pub(super) struct Execution {
     /// Failures of nodes: (index of the value that caused it, node, stage, message).
     failed: Vec<(u32, u32, usize, String)>,
     /// The event of the first value, with its route.
-    first: Option<(usize, crate::event::EventId)>,
+    pub(super) first: Option<(usize, crate::event::EventId)>,
 }
 
 /// A callback to run on many items.
