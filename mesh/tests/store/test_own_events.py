@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 import meshfold as mf
 import pytest
@@ -131,3 +132,52 @@ async def test_events_of_an_earlier_run_are_not_stored_again_when_they_are_read(
     await node.publish(READINGS, 20, until="durable")
     assert seen == [100, 100, 20]
     assert [event.value for event in await node.history(READINGS)] == [100, 20]
+
+
+@pytest.mark.parametrize("is_offline", [False, True])
+async def test_an_event_for_which_a_function_raises_becomes_a_dead_letter(
+    simulated_mesh: SimulatedMesh, is_offline: bool
+) -> None:
+    refused = {10, 100, 10_000}
+
+    def check(value: int) -> int:
+        if value in refused:
+            raise ValueError("a bug")
+        return value
+
+    async def checking_meter(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(READINGS).map(check).scan(mf.sum_()).into(TOTALS)
+
+    mesh = simulated_mesh
+    mesh.allow_failures("a bug")
+    node = await mesh.start(("meter", checking_meter))
+    with mesh.cut("meter") if is_offline else contextlib.nullcontext():
+        for value in (1, 10, 100, 1000, 10_000):
+            await node.publish(READINGS, value)
+        if is_offline:
+            await restarted(mesh, kill=True)
+    await mesh.advance(20)
+    for left in (3, 1):
+        assert [f"dead letters ({left})" in line for line in (await mesh.status()).problems] == [True]
+        refused -= {10, 100} if left == 3 else {10_000}
+        await mesh.command("reader redrive meter pipelines")
+        await mesh.advance(2)
+    assert sorted(await totals(mesh)) == [1, 1001, 1011, 1111, 11_111]
+
+
+async def test_a_result_is_not_stored_without_its_event_on_a_route_with_a_delay(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    delayed = mf.route(READINGS.text, int, keep="1d", delay="10s")
+
+    async def delaying_meter(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(delayed).scan(mf.sum_()).into(TOTALS)
+
+    mesh = simulated_mesh
+    node = await mesh.start(("meter", delaying_meter))
+    await node.publish(delayed, 1)
+    await mesh.advance(3)
+    node = await restarted(mesh, kill=True)
+    await node.publish(delayed, 10, until="durable")
+    assert await totals(mesh) == [1, 11]
+    assert [event.value for event in await node.history(delayed)] == [1, 10]

@@ -136,9 +136,7 @@ class HistoryRead(CursorRead):
         processed = self._committer.state.own_events.processed(opened.batch) if self._in_cut else range(0)
         while first < end:
             if first in processed and opened.letter is None:
-                stop = min(end, processed.stop)
-                self._passed(opened, stop, stop - first)
-                first = stop
+                first = self._pass_processed(opened, first, min(end, processed.stop))
                 continue
             limits = (seq for seq in (*verdicts, processed.start) if seq > first)
             stop = min(end, first + self._next_size(), *limits)
@@ -159,6 +157,14 @@ class HistoryRead(CursorRead):
             if first < end:
                 await self._wait_for_room(in_batch=True)
 
+    def _pass_processed(self, opened: OpenBatch, first: int, stop: int) -> int:
+        """Pass events that the operators got when this node published them. Return `stop`."""
+        failures = self._committer.state.own_events.take_failures(opened.batch, first, stop - 1)
+        for seq, reason in failures.items():
+            self._bury(opened.part(seq, seq), reason)
+        self._passed(opened, stop, stop - first)
+        return stop
+
     def _is_in_graph(self, batch: Batch) -> bool:
         # In a cut, `_take` has left out exactly those events.
         return not self._in_cut and super()._is_in_graph(batch)
@@ -174,7 +180,7 @@ class HistoryRead(CursorRead):
         self._pushed = _Pushed(opened, part, self._frames)
         began_s = self._loop.time()
         try:
-            if self.options.name is not None:
+            if self.options.name is not None and not self._committer.state.own_events.watches(part):
                 watch_failed(self._graph, part.route.addr.tag, part.producer, part.incarnation)
             if self.cursor.guard.is_careful:
                 async with self.cursor.guard.alone(id_of(part, part.first_seq)):
@@ -206,9 +212,12 @@ class HistoryRead(CursorRead):
             return
         opened, part, frames = self._pushed
         source = (part.route.addr.tag, part.producer, part.incarnation)
-        failed = take_failed(self._graph, *source)
-        if watch:
-            watch_failed(self._graph, *source)
+        if (own_events := self._committer.state.own_events).watches(part):
+            failed = own_events.take_failures(part, part.first_seq, part.last_seq)
+        else:
+            failed = take_failed(self._graph, *source)
+            if watch:
+                watch_failed(self._graph, *source)
         # An observer that raises keeps the position before its event, which then comes again.
         for seq, reason in failed.items() if self._downstream.failure() is None else ():
             if part.first_seq <= seq <= part.last_seq:

@@ -99,6 +99,8 @@ class DurableShare(Bridge):
         self._scope.defer(self._close_queue)
         self._scope.defer(self._storing.close)
         self._scope.defer(self._flush)
+        # At once, because the next cut may have results of the first event.
+        committer.outputs.append(self)
         self._storing.spawn_threadsafe("starting", partial(self._begin, earlier))
 
     def _on_ready(self) -> None:
@@ -114,7 +116,6 @@ class DurableShare(Bridge):
         await self.outbox.open()
 
     async def _begin(self, earlier: EarlierOutboxes) -> None:
-        self._committer.outputs.append(self)
         self._loop_thread = threading.get_ident()
         problem = f"outbox of {self.route.text}"
         while error := await self._storing.attempt("outbox", partial(self._open, earlier), problem=problem):
