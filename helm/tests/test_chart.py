@@ -275,7 +275,7 @@ def test_a_server_accepts_the_rendered_configuration(chart: Chart, tmp_path: Pat
 
     objects = chart.render(merged(BUNDLED, {"voters": {"replicas": voters}}))
     text = objects["ConfigMap", f"{RELEASE}-meshfold-nats"]["data"]["nats-server.conf"]
-    assert f"max_control_line: {server.CONTROL_LINE_BYTES}\nmax_payload: {server.PAYLOAD_BYTES}\n" in text
+    assert server.LIMITS_CONFIG in text
     spec = objects["StatefulSet", f"{RELEASE}-meshfold-nats"]["spec"]
     assert spec["replicas"] == min(voters, 3)
     assert f'sync_interval: "{"always" if voters == 1 else "1s"}"' in text

@@ -109,6 +109,7 @@ listen: 4222
 http: 8222
 max_control_line: 65536
 max_payload: 1048576
+authorization { timeout: 40 }
 lame_duck_grace_period: 10s
 lame_duck_duration: 30s
 jetstream { store_dir: /var/lib/meshfold, sync_interval: {{ .Values.nats.syncInterval | default (ternary "1s" "always" $clustered) | quote }} }

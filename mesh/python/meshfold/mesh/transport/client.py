@@ -130,6 +130,8 @@ class HardenedClient(Client):
     tls_files: TlsFiles | None = None
     #: the URL of an HTTP proxy
     proxy: str | None = None
+    #: the seconds that TLS and the login may take beyond `connect_timeout`, once a server has sent its greeting
+    login_s = 0.0
     #: the transport, if it is a WebSocket. Then nats-py writes what is pending
     _websocket: WebSocket | None = None
 
@@ -156,9 +158,12 @@ class HardenedClient(Client):
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         if initial_connection:
             msgspec.convert(info, _Info)
+            # nats-py has one timeout for all steps. It has to be short for a silent server, and long for a large login.
+            self.options["connect_timeout"] += self.login_s
         await super()._process_info(info, initial_connection)
 
     async def _process_connect_init(self) -> None:
+        step_s = self.options["connect_timeout"]
         try:
             await super()._process_connect_init()
         except (OSError, MeshfoldError):
@@ -166,6 +171,8 @@ class HardenedClient(Client):
         except (ValueError, TypeError, msgspec.ValidationError) as error:
             # nats-py would never reconnect after these.
             raise errors.Error(f"an invalid INFO message: {error}") from None
+        finally:
+            self.options["connect_timeout"] = step_s
         if self._websocket is not None:
             self._websocket.read_messages(self._deliver, self._malformed)
             return

@@ -27,6 +27,9 @@ __all__ = ("Interest", "NatsConnection")
 CONNECT_S = 5.0
 RECONNECT_WAIT_S = 0.1
 STEP_S = 2
+#: A login gets the time that it takes at 16 kbit/s, less the overhead of TCP. So does a TLS handshake of this size.
+LOGIN_BYTES_PER_S = 1800
+HANDSHAKE_BYTES = 4096
 PING_S = 5
 PINGS_OUT_MAX = 2
 DRAIN_S = 5.0
@@ -125,12 +128,17 @@ class NatsConnection:
         :raises TransportClosed: if no server can be reached, or all refuse the login
         :raises ConfigError: if it is not a NATS server, too old, or does not offer the requested TLS
         """
+        login_bytes = 0 if self._login.tls is None else HANDSHAKE_BYTES
         if self._login.jwt is not None:
-            self.expires_s = jwt_expiry_s(self._login.jwt())
+            jwt = self._login.jwt()
+            self.expires_s = jwt_expiry_s(jwt)
+            login_bytes += len(jwt)
+        self.client.login_s = login_bytes / LOGIN_BYTES_PER_S
+        server_s = max(CONNECT_S, 2 * self._dialing.step_s) + self.client.login_s
         if self._login.nkey is not None:
             self.client.use_nkey(self._login.nkey)
         try:
-            await asyncio.wait_for(self._dial(), max(CONNECT_S, 2 * self._dialing.step_s) * len(self._urls))
+            await asyncio.wait_for(self._dial(), server_s * len(self._urls))
         except BaseException as error:
             # nats-py leaves the socket open if the connect fails or is cancelled.
             await self.abandon()

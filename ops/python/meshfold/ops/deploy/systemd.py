@@ -18,7 +18,7 @@ from meshfold.mesh.member.config.settings import load_allow_settings
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.init_mesh import NATS_PORT, NewMesh
 from meshfold.mesh.transport.broker import BrokerAccounts, find_server
-from meshfold.mesh.transport.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES, sync_setting
+from meshfold.mesh.transport.broker.server import LIMITS_CONFIG, sync_setting
 from meshfold.mesh.transport.server_order import is_own_address
 
 __all__ = (
@@ -226,7 +226,7 @@ def cluster_config(accounts: BrokerAccounts, urls: str, sync_interval: str | Non
     hosts = (server.netloc.removesuffix(f":{port}") for server in servers)
     routes = json.dumps([f"nats://route:{password}@{host}:{CLUSTER_PORT}" for host in hosts])
     return (
-        f"port: {port}\nmax_control_line: {CONTROL_LINE_BYTES}\nmax_payload: {PAYLOAD_BYTES}\n"
+        f"port: {port}\n{LIMITS_CONFIG}"
         f'lame_duck_duration: "30s"\njetstream {{ {sync_setting(sync_interval or "1s")} }}\n'
         f"{_SERVERS}{' '.join(str(server.hostname) for server in servers)}\n"
         f"cluster {{\n{CLUSTER_OPTIONS}  port: {CLUSTER_PORT}\n"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from meshfold.mesh.transport.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES
+from meshfold.mesh.transport.broker.server import CONTROL_LINE_BYTES, LOGIN_S, PAYLOAD_BYTES
 
 __all__ = ("BrokerLimits",)
 
@@ -21,7 +21,7 @@ class BrokerLimits:
     pending_bytes: int = 64 * 1024 * 1024
     write_s: float = 10.0
     #: between the greeting and the login (`authorization.timeout`)
-    login_s: float = 2.0
+    login_s: float = LOGIN_S
     #: between pings to a silent client (`ping_interval`), and how many it may leave unanswered (`ping_max`)
     ping_s: float = 120.0
     pings_max: int = 2

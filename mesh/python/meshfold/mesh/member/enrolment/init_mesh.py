@@ -32,8 +32,7 @@ from meshfold.mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterSta
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.transport import check_urls
 from meshfold.mesh.transport.broker.server import (
-    CONTROL_LINE_BYTES,
-    PAYLOAD_BYTES,
+    LIMITS_CONFIG,
     SYNC_ALWAYS,
     jetstream_config,
     sync_setting,
@@ -118,9 +117,7 @@ def init_mesh(
         "# A nats-server that takes the logins of this mesh: nats-server -c nats-server.conf\n"
         "# Nothing in here is secret.\n"
         # On every address: `invite --nats` names the one that other machines use.
-        f'listen: "0.0.0.0:{_port_of(context.url)}"\n'
-        f"max_control_line: {CONTROL_LINE_BYTES}\n"
-        f"max_payload: {PAYLOAD_BYTES}\n" + opened.accounts.config()
+        f'listen: "0.0.0.0:{_port_of(context.url)}"\n' + LIMITS_CONFIG + opened.accounts.config()
     )
     if server_config is None:
         conf += jetstream_config(folder / "server", sync_interval)

@@ -30,6 +30,14 @@ POLL_S = 0.005
 #: A login with many permissions makes a long CONNECT line. The server's default limit is 4,096 bytes.
 CONTROL_LINE_BYTES = 65_536
 PAYLOAD_BYTES = 1_048_576
+#: Seconds for a login: the longest CONNECT line takes 33 s at 16 kbit/s. The server's default is 2 s.
+LOGIN_S = 40
+#: The lines of a server's configuration that every mesh needs.
+LIMITS_CONFIG = (
+    f"max_control_line: {CONTROL_LINE_BYTES}\n"
+    f"max_payload: {PAYLOAD_BYTES}\n"
+    f"authorization {{ timeout: {LOGIN_S} }}\n"
+)
 #: The default of a single server. Nothing else has a copy of what it acknowledges, once the producer is gone.
 SYNC_ALWAYS = "always"
 SYNC_MS_MAX = 3_600_000
@@ -113,8 +121,7 @@ def _config(folder: Path, accounts: BrokerAccounts, port: int, sync_interval: st
     return (
         f"listen: 127.0.0.1:{port}\n"
         f"ports_file_dir: {_quoted(folder)}\n"
-        f"max_control_line: {CONTROL_LINE_BYTES}\n"
-        f"max_payload: {PAYLOAD_BYTES}\n"
+        f"{LIMITS_CONFIG}"
         f"log_file: {_quoted(folder / 'log')}\n" + store + accounts.config()
     )
 
@@ -142,7 +149,7 @@ class EmbeddedServer:
         :param accounts: the operator and account whose logins it accepts
         :param port: None lets the system pick one
         :param sync_interval: see `sync_setting`
-        :param extra: further lines of its configuration
+        :param extra: further lines of its configuration; they replace settings of the same name
         :raises ConfigError: if nats-server is not installed, the port is in use, or the server does not start
         """
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -152,7 +159,9 @@ class EmbeddedServer:
         config = folder / "server.conf"
         config.touch(mode=0o600)
         config.chmod(0o600)
-        config.write_text(extra + _config(folder, accounts, -1 if port is None else port, sync_interval))
+        config.write_text(
+            f"{_config(folder, accounts, -1 if port is None else port, sync_interval)}\n{extra}"
+        )
         process = subprocess.Popen(
             guarded(find_server(), "-c", str(config)),
             stdin=subprocess.DEVNULL,
