@@ -25,10 +25,11 @@ from owning import let_all_own
 KIB = 1024
 EVENT_BYTES = 4 * KIB
 #: Bytes per second.
-KBIT_256, MBIT_2, MBIT_16 = 32_000, 250_000, 2_000_000
+KBIT_16, KBIT_256, MBIT_2, MBIT_16 = 2000, 32_000, 250_000, 2_000_000
 UTILISATION_MIN = 0.7
 
 BLOBS = [mf.route(f"plant/line/blobs-{number}", bytes, keep="1d") for number in range(4)]
+COUNTS = mf.route("plant/line/counts", int, keep="1d")
 SIZES = mf.route("plant/line/sizes", int, keep="1d")
 
 Record = Callable[[str, object], None]
@@ -204,6 +205,10 @@ def losses(mesh: SimulatedMesh) -> list[str]:
     return [str(entry) for entry in mesh.timeline.entries if any(word in entry.text for word in words)]
 
 
+def lost_leases(mesh: SimulatedMesh) -> list[str]:
+    return [str(entry) for entry in mesh.timeline.entries if "has lost its lease" in entry.text]
+
+
 @pytest.fixture
 async def office(simulated_mesh: SimulatedMesh) -> Office:
     return await Office.start(simulated_mesh)
@@ -253,6 +258,75 @@ async def test_work_that_stores_its_inputs_again_gets_through_a_backlog(
     record_property("utilisation", round(office.received_bytes / office.elapsed_s / bytes_per_s, 2))
     record_property("goodput", round(office.sent_bytes / office.elapsed_s / bytes_per_s, 2))
     assert not losses(office.mesh)
+
+
+async def small_events(office: Office, events: int, kind: str) -> set[int]:
+    """Store a backlog, and return the values that work has got of it. An output is ten times as large as its input."""
+    bridge = office.plant.share(COUNTS)
+    for first in range(0, events, 500):
+        office.plant.graph.publish_many(COUNTS, list(range(first, first + 500)))
+        await bridge.reached("durable")
+    got: set[int] = set()
+
+    def keep(value: int) -> int:
+        got.add(value)
+        return value
+
+    def build(graph: Graph) -> None:
+        graph.pipe(COUNTS).map(keep).into(SIZES)
+
+    async def work(node: Node, _: object) -> None:
+        if kind == "singleton":
+            node.singleton("sizes")(build)
+        elif kind == "partitions":
+            node.partitioned("sizes", route=COUNTS, by=lambda value: str(value % 2), partitions=2)(build)
+        else:
+            async for job in node.queue("sizes", COUNTS).consumer(prefetch=256):
+                keep(job.value)
+                job.ack()
+
+    office.read(work)
+    return got
+
+
+@pytest.mark.parametrize("kind", ["singleton", "partitions", "queue"])
+@pytest.mark.parametrize(
+    ("bytes_per_s", "events"),
+    [
+        (KBIT_256, 2000),
+        pytest.param(MBIT_2, 15_000, marks=pytest.mark.soak),
+        pytest.param(MBIT_16, 60_000, marks=pytest.mark.soak),
+    ],
+)
+async def test_work_keeps_its_lease_while_it_catches_up_with_small_events(
+    office: Office, record_property: Record, kind: str, bytes_per_s: int, events: int
+) -> None:
+    got = await small_events(office, events, kind)
+    with office.connection(bytes_per_s):
+        await office.mesh.until(lambda: len(got) == events, 60 if kind == "singleton" else 200)
+    record_property("events_per_s", round(events / office.elapsed_s))
+    assert not lost_leases(office.mesh)
+    assert not losses(office.mesh)
+
+
+async def test_work_that_has_lost_its_lease_does_not_commit_events_singly(office: Office) -> None:
+    got = await small_events(office, 1000, "singleton")
+    with office.connection(KBIT_256):
+        # The term is still in its first trials.
+        await office.mesh.until(lambda: len(got) > 20, 30)
+        with office.mesh.delay("office", 3):
+            await office.mesh.until(lambda: lost_leases(office.mesh))
+        await office.mesh.until(lambda: len(got) > 100, 13)
+
+
+async def test_a_node_logs_in_over_a_very_slow_connection(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    route = mf.route("meter/power/wh", int, keep="1d")
+    await (await mesh.start("meter")).publish(route, 1, until="durable")
+    await mesh.stop("meter")
+    with mesh.bandwidth("meter", KBIT_16):
+        meter = await mesh.restart("meter")
+        await meter.publish(route, 2, until="durable", timeout=180)
 
 
 async def test_a_singleton_restores_its_state_over_a_slow_connection(

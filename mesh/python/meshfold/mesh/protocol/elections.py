@@ -223,6 +223,7 @@ WORK_ROSTER: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=True,
+    is_frequent=True,
 )
 WORK_LIST: Final = Call(
     "work_ls", WithTask, WorkList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False

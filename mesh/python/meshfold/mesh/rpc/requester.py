@@ -61,6 +61,8 @@ class Requester:
         self._offered_ms: dict[bytes, int] = {}
         #: the grants with which the last frequent request on a channel succeeded
         self._shown: WeakKeyDictionary[Channel, list[bytes]] = WeakKeyDictionary()
+        #: when the last answer on a channel arrived
+        self._answered_ms: WeakKeyDictionary[Channel, int] = WeakKeyDictionary()
 
     @property
     def delay_s(self) -> float:
@@ -150,7 +152,9 @@ class Requester:
         try:
             data = (await self._connection.transport.request(subject, request, timeout_s=timeout_s)).data
         except TransportTimeout:
-            sealing.channels.drop_outgoing(channel)
+            # A channel with answers in the meantime is only slow. Boxes are larger, and would delay everything further.
+            if self._answered_ms.get(channel, sent_ms) <= sent_ms:
+                sealing.channels.drop_outgoing(channel)
             raise
         if data.startswith(RESET):
             unused_ms = open_reset(data, request, recipient.node_pub)
@@ -163,6 +167,7 @@ class Requester:
             )
         sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
         answer = decode(channel.open_answer(data, request), AnswerMessage)
+        self._answered_ms[channel] = self._me.clock.mono_ms()
         if answer.error is not None:
             self._shown.pop(channel, None)
         elif not shown and is_frequent:

@@ -29,6 +29,8 @@ ACK_S: Final = 0.8
 ACK_S_MAX: Final = 120.0
 LINK_BYTES_PER_S: Final = 1024 * 1024
 TIMEOUTS_MAX: Final = 12
+#: Seconds for which a slow commit counts.
+SLOW_COMMIT_S: Final = 30.0
 
 
 class Uplink:
@@ -38,6 +40,9 @@ class Uplink:
         self._transport = transport
         self._window = CongestionWindow(QUEUE_S, QUEUE_ROUND_TRIPS)
         self._timeouts = 0
+        #: held by a task while it commits over a slow connection, so that the delays of several commits do not add up
+        self.commit_lock = asyncio.Lock()
+        self._slow_commits_until = 0.0
 
     @property
     def entry_bytes(self) -> int:
@@ -48,6 +53,15 @@ class Uplink:
     def is_slow(self) -> bool:
         """Whether large messages have lately taken long, in either direction."""
         return self._window.is_congested or self._transport.delay_s > 0
+
+    @property
+    def has_slow_commits(self) -> bool:
+        """Whether a task has lately found the connection slow."""
+        return asyncio.get_running_loop().time() < self._slow_commits_until
+
+    def note_slow_commit(self) -> None:
+        """See `has_slow_commits`."""
+        self._slow_commits_until = asyncio.get_running_loop().time() + SLOW_COMMIT_S
 
     async def send(self, size_bytes: int, store: Callable[[float], Awaitable[T]]) -> T:
         """Wait for room, and call a function that stores an entry within a timeout in seconds. Return or raise what it does."""

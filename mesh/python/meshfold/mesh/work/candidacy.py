@@ -6,7 +6,7 @@ import asyncio
 import math
 import os
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
@@ -50,11 +50,25 @@ DEPOSED_S: Final = 0.25
 REPAIR_S: Final = 15.0
 #: A lease lasts at least so many times as long as large messages may delay the answer to a renewal.
 LEASE_DELAYS: Final = 4
+#: After a lease was lost while commits filled a slow connection, the next one is so many times as long as configured.
+SLOW_LEASES: Final = 4
 
 
 def may_pass(error: MeshfoldError) -> bool:
     """Whether an error can end without a change of the program."""
     return error.retryable or isinstance(error, GrantDenied | StoreDamaged)
+
+
+class _EndedTerm(NamedTuple):
+    """How the last term of this process has ended."""
+
+    #: the numbers that its last commit may have: the last one that was read back, and the last one that was sent
+    commits: tuple[int, ...] = ()
+    #: `StepRunner.was_slow`
+    was_slow: bool = False
+    #: why the step after that commit could not be committed
+    error: str = ""
+    has_lost_lease: bool = False
 
 
 class Candidacy:
@@ -97,8 +111,7 @@ class Candidacy:
         self._behind_since: float | None = None
         self._turns = turns
         self._is_alone = is_alone
-        #: the number of the last commit of this process, and why the step after it could not be committed
-        self._last_term: tuple[int, str] = 0, ""
+        self._last_term = _EndedTerm()
         #: when its problem may end, by the clock of the event loop
         self._problem_until = 0.0
         self._is_outdated = False
@@ -174,12 +187,14 @@ class Candidacy:
             await self._standby.close()
 
     async def _campaign(self) -> Lease:
-        """Ask for a longer lease than configured if single entries delay its renewals for too long. No term could read one otherwise."""
+        """Ask for a longer lease than configured if entries delay its renewals for too long. No term could read a large one otherwise."""
         transport = self._log.downlink.transport
         if transport.delay_s:
             # The entry that has cost the last term its lease may still be arriving.
             await transport.ping()
-        lease_s = min(math.floor(LEASE_DELAYS * transport.delay_s), LEASE_S_MAX)
+        is_slow = self._last_term.has_lost_lease and self._log.jetstream.uplink.has_slow_commits
+        least_s = SLOW_LEASES * self._candidate.lease_s if is_slow else 0
+        lease_s = min(max(math.floor(LEASE_DELAYS * transport.delay_s), least_s), LEASE_S_MAX)
         if lease_s > self._candidate.lease_s:
             _log.warning(
                 "%s asks for a lease of %g s, because its connection to the broker is too slow for one of %g s",
@@ -193,7 +208,7 @@ class Candidacy:
         """Return the seconds until the next attempt. Raise the error if the work is to fail on this node."""
         if isinstance(error, TooLarge) and error.fields.get("because") == "step":
             # The next term takes smaller steps, and gives up an event that is too much alone.
-            self._last_term = self._last_term[0], error.what
+            self._last_term = self._last_term._replace(error=error.what)
             return DEPOSED_S
         if may_pass(error):
             return RETRY_S
@@ -213,6 +228,12 @@ class Candidacy:
                 raise lease.failure
         finally:
             self.term = None
+            self._last_term = self._last_term._replace(has_lost_lease=lease.lost)
+            if lease.lost:
+                _log.warning(
+                    "%s has lost its lease, and continues from its last commit on the node that gets the next one",
+                    self.spec.name.election,
+                )
             await lease.resign()
             await self._copy.stop()
 
@@ -247,18 +268,23 @@ class Candidacy:
                     with self._records.recorder.including(graph.graph):
                         await term.run(again)
                 finally:
-                    self._last_term = journal.state.number, ""
+                    self._last_term = _EndedTerm(
+                        (journal.state.number, journal.last_sent),
+                        runner.was_slow,
+                    )
                     self._standby.has_lost_entries = term.has_lost_entries
                     await inputs.close()
 
     def _judge_trial(self, head: TaskHead, journal: TaskJournal) -> str:
         """Return why the last trial has failed, if it was ours. It does not count if only the lease or the broker was lost."""
-        number, error = self._last_term
-        if head.trial is None or number != journal.state.number:
+        last = self._last_term
+        if head.trial is None or journal.state.number not in last.commits:
             return ""
-        if not error:
-            head.trial = structs.replace(head.trial, tries=max(0, head.trial.tries - 1))
-        return error
+        if not last.error:
+            tries = max(0, head.trial.tries - 1)
+            # Its events stay suspect only after an earlier crash, or if one of them may need a thread.
+            head.trial = structs.replace(head.trial, tries=tries) if tries or last.was_slow else None
+        return last.error
 
     async def _restore(self, journal: TaskJournal) -> TaskHead:
         """Claim the journal, and leave the newest state in it.

@@ -14,10 +14,11 @@ from meshfold.consensus import Lease
 from meshfold.core.errors import Fenced, StoreDamaged, TooLarge
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.store import DurableLog, Origin, Sections
+from meshfold.mesh.work.commit_limit import CommitLimit
 from meshfold.mesh.work.journal_reader import JournalReader
 from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.records import JournalRecord, JournalState, OutputBatch, SavedParts, next_number
-from meshfold.mesh.work.task import TaskSpec
+from meshfold.mesh.work.task import FRAME_BYTES, TaskSpec
 
 __all__ = ("LARGE_STATE_BYTES", "TaskJournal", "journal_bytes")
 
@@ -58,6 +59,9 @@ class TaskJournal:
         self._written = 0
         #: of the records of this term
         self.written_bytes = 0
+        self.limit = CommitLimit()
+        #: the number of the last commit that this term has sent, even if it was not read back
+        self.last_sent = 0
         self._needs_snapshot = False
         self._unmarked = 0
         #: the bytes of the parts that the last commit has whole
@@ -117,7 +121,7 @@ class TaskJournal:
         :raises TooLarge: if they exceed `state_bytes`
         """
         size, appended = self.state.sizes(parts)
-        self._check_size(size + appended, sum(len(output.meta) + len(output.payload) for output in outputs))
+        self._check_size(size + appended, sum(output.size_bytes for output in outputs))
         token = self._lease.token.number
         first = next_number(self.state.number, token)
         make = self.state.snapshot if self.wants_snapshot else self.state.change
@@ -168,10 +172,20 @@ class TaskJournal:
         data = msgspec.msgpack.encode(record)
         self._written += 1
         self.written_bytes += len(data)
+        self.last_sent = record.number
+        now = asyncio.get_running_loop().time
         with contextlib.suppress(StoreDamaged):
             batch = Sections(self._written, 1, b"", data)
-            seq = await self._log.append(self._route, batch, origin=self._origin, token=record.token)
-            if await self._read_back():
+            async with (
+                self._log.jetstream.uplink.commit_lock if self.limit.is_slow else contextlib.nullcontext()
+            ):
+                began = now()
+                seq = await self._log.append(self._route, batch, origin=self._origin, token=record.token)
+                counts = await self._read_back()
+            if counts:
+                self.limit.note_write(len(data) + FRAME_BYTES, now() - began)
+                if self.limit.is_slow:
+                    self._log.jetstream.uplink.note_slow_commit()
                 if record.kind != "claim":
                     await self._copy.add(record, data, self.state)
                 return seq

@@ -42,6 +42,11 @@ class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
     #: a successor that stores it may have another schema
     schema_id: bytes
 
+    @property
+    def size_bytes(self) -> int:
+        """The bytes of its events."""
+        return len(self.meta) + len(self.payload)
+
 
 class JournalRecord(msgspec.Struct, array_like=True, frozen=True):
     """A claim, or a commit: a `snapshot` with all parts of the state, or a `change` of the commit before it."""
@@ -117,6 +122,15 @@ class JournalState:
             else:
                 whole += len(name) + len(part)
         return whole, appended
+
+    def added_bytes(self, parts: SavedParts) -> int:
+        """Return the bytes by which these parts are longer than those of the state. Shorter ones do not count."""
+        return sum(
+            len(part.data)
+            if isinstance(part, Increment)
+            else max(0, len(part) - len(self.parts.get(name, b"")) - len(self.appended.get(name, b"")))
+            for name, part in parts.items()
+        )
 
     def change(self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]) -> JournalRecord:
         """Return the record after which the state has these parts. It has only those that differ."""

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-__all__ = ("STEP_S", "TRIES_MAX", "Step", "StepPlanner", "Trial")
+__all__ = ("SLOW_S", "STEP_S", "TRIES_MAX", "Step", "StepPlanner", "Trial")
 
 #: Seconds that a step should take, and the most events in one.
 STEP_S: Final = 0.02

@@ -10,7 +10,7 @@ from typing import Any, Final
 from meshfold.core import Event
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import Subtasks
-from meshfold.mesh.work.step_planner import TRIES_MAX, StepPlanner
+from meshfold.mesh.work.step_planner import SLOW_S, TRIES_MAX, StepPlanner
 from meshfold.mesh.work.task import Clearing, Piece
 from meshfold.mesh.work.task_graph import TaskGraph
 from meshfold.mesh.work.task_inputs import TaskInputs
@@ -37,12 +37,21 @@ class StepRunner:
         self.has_stopped = False
         #: whether the last step was announced
         self.is_on_trial = False
+        #: the events of all its steps
+        self.taken = 0
+        self._longest_s = 0.0
+        self._is_in_step = False
         self._scope = scope
         self._turns = turns
         self._graph = graph
         self._inputs = inputs
         self._last_error = last_error
         self._planner = StepPlanner(graph.head.trial)
+
+    @property
+    def was_slow(self) -> bool:
+        """Whether a step may have cost the term its lease: it has taken long, or has not ended."""
+        return self._is_in_step or self._longest_s > SLOW_S
 
     def stop(self) -> None:
         """Take no more events."""
@@ -59,7 +68,7 @@ class StepRunner:
         self._graph.head.trial = None
         self.is_on_trial = False
 
-    async def work_on(self, piece: Piece, commit: Callable[[], Awaitable[None]]) -> bool:
+    async def work_on(self, piece: Piece, commit: Callable[[], Awaitable[None]], events_max: int) -> bool:
         """Do a piece, or its beginning. Return whether that was announced in a commit. Raises as `commit`."""
         if self.has_stopped:
             return False
@@ -72,9 +81,9 @@ class StepRunner:
             events = piece.events[: self._graph.dead.room_for(piece.events)]
             self._bury(events, piece.description, piece.unusable)
         elif self._graph.task.calls_functions:
-            return await self._step(piece.events, commit)
+            return await self._step(piece.events[:events_max], commit)
         else:
-            await self._turns.run(partial(self._take_in_loop, piece.events))
+            await self._turns.run(partial(self._take_in_loop, piece.events[:events_max]))
         return False
 
     def _act(self, action: Callable[[], None]) -> None:
@@ -133,11 +142,15 @@ class StepRunner:
         graph = self._graph
         begun_s = self._scope.loop.time()
         output_bytes = graph.output_bytes
+        self._is_in_step = True
         graph.task.take(events[0].route, events)
         return self._scope.loop.time() - begun_s, graph.output_bytes - output_bytes
 
     def _done(self, events: list[Event[Any]], seconds: float, output_bytes: int) -> None:
         self._graph.head.trial = None
         self._last_error = ""
+        self.taken += len(events)
+        self._longest_s = max(self._longest_s, seconds)
+        self._is_in_step = False
         self._inputs.done(len(events))
         self._planner.done(len(events), seconds, output_bytes, self._graph.room_bytes)

@@ -235,7 +235,7 @@ class TaskGraph:
             )
             self.counters["published"] += batch.count
         if outputs:
-            size = sum(len(output.meta) + len(output.payload) for output in outputs)
+            size = sum(output.size_bytes for output in outputs)
             self._event_bytes[route] = size // sum(output.count for output in outputs)
         return outputs
 

@@ -79,6 +79,8 @@ class Term:
         self._commit_at: float | None = 0.0
         #: the bytes of inputs that the last commit has
         self._committed_bytes = 0
+        #: the events that the runner had taken by then
+        self._committed_events = 0
         #: where the next term begins, if that is to be elsewhere
         self._moved_to: Position | None = None
 
@@ -162,7 +164,12 @@ class Term:
 
     def _is_full(self) -> bool:
         """Whether the next commit has as much as it should."""
-        return self.inputs.done_bytes - self._committed_bytes >= self._read_bytes() or self.state.is_full
+        has_read_enough = self.inputs.done_bytes - self._committed_bytes >= self._read_bytes()
+        return has_read_enough or self._room_events() <= 0 or self.state.is_full
+
+    def _room_events(self) -> int:
+        """How many more events the next commit may have."""
+        return self._journal.limit.events - (self._runner.taken - self._committed_events)
 
     def _read_bytes(self) -> float:
         log = self._log
@@ -189,7 +196,7 @@ class Term:
                 raise
             was_on_trial = self.state.head.trial is not None
             if piece is not None:
-                was_on_trial |= await self._runner.work_on(piece, self.commit)
+                was_on_trial |= await self._runner.work_on(piece, self.commit, max(1, self._room_events()))
             elif self.inputs.caught_up:
                 self._runner.caught_up()
             if (
@@ -235,6 +242,9 @@ class Term:
         read_seq = self.inputs.done_seq
         read_bytes = self.inputs.done_bytes - self._committed_bytes
         self._committed_bytes += read_bytes
+        added_bytes = self._journal.state.added_bytes(parts) + sum(output.size_bytes for output in outputs)
+        self._journal.limit.note_events(self._runner.taken - self._committed_events, added_bytes)
+        self._committed_events = self._runner.taken
         self._commit_at = None
         self.check_room()
 

@@ -159,7 +159,7 @@ class QueueTask(Task):
         self._set_entering(entering)
 
     def _set_entering(self, jobs: list[Event[Any]]) -> None:
-        self._entering = jobs
+        self._entering = list(jobs)
         self._batch = pack_events(jobs)
 
     def save(self, *, whole: bool) -> dict[str, bytes]:
