@@ -108,7 +108,7 @@ async def test_a_call_that_is_not_implemented_is_refused_and_logged(
     await stream.consume("changed")
     answers = [
         await stream.call("INFO"),
-        await stream.call("CONSUMER.MSG.NEXT.S.c"),
+        await stream.call("CONSUMER.PAUSE.S.c"),
         await stream.call("STREAM.PURGE.S", keep=1),
         await stream.create(name="T", subjects=["t"], max_age=10**9),
         await stream.create(name="T", subjects=["t"], discard="old"),
