@@ -189,7 +189,7 @@ async def test_tls_through_a_proxy_that_wants_a_certificate(peer: Press, certifi
         writer.close()
 
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=certificates.ca)
-    context.load_cert_chain(str(certificates.server.cert), certificates.server.key)
+    context.load_cert_chain(str(certificates.server.cert), str(certificates.server.key))
     context.verify_mode = ssl.CERT_REQUIRED
     await peer.start()
     peer.set_float(0, 2.5)

@@ -89,9 +89,12 @@ async def test_work_on_another_host_stores_its_state_and_results_again(
             )(build)
         return node.singleton("sums", lease=20)(build)
 
+    async def worker(node: mf.Node, stop: asyncio.Event) -> None:
+        declare(node)
+
     mesh = simulated_mesh
     plant = await Plant.start(mesh)
-    await plant.workers(declare)
+    await mesh.start(("w1", worker))
     for _ in range(count):
         await plant.store([1])
         await mesh.advance(0.25)
@@ -102,7 +105,7 @@ async def test_work_on_another_host_stores_its_state_and_results_again(
     await plant.has(list(range(1, count + 2)))
     await mesh.advance(6)
     mesh.kill("w1")
-    await mesh.start(("w2", lambda node, stop: asyncio.sleep(0, declare(node))))
+    await mesh.start(("w2", worker))
     await plant.store([1])
     await plant.has(list(range(1, count + 3)), within=60)
     assert [event.value for event in await plant.source.history(RESULTS)] == plant.results
