@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from random import Random
+from typing import Final
 
 from testing.tests.life.actions.durations import a_moment
 from testing.tests.life.gateway import PIPELINE_AT, TICK_S
 from testing.tests.life.line_pc import LINE_PC
 from testing.tests.life.plant import BROKER, Plant
+
+#: Seconds that a server loses if it syncs less often than the voters save a checkpoint.
+LONG_S: Final = 10.0
+#: Seconds within which running work has found the loss, and has written a snapshot.
+REPAIR_S: Final = 10.0
 
 
 async def _restart_offline(plant: Plant, dice: Random, name: str) -> None:
@@ -28,11 +34,15 @@ async def line_pc_restarts_offline(plant: Plant, dice: Random) -> None:
 
 
 async def power_cut(plant: Plant, dice: Random) -> None:
-    """The server, the voters and the gateways share a host, whose server syncs only every few seconds."""
+    """The server, the voters and the gateways share a host, whose server syncs only every few seconds.
+
+    The workers keep running until they have stored their commits again. The manual promises nothing for commits whose node is away.
+    """
     mesh = plant.mesh
     host = (BROKER, *plant.voters, *plant.gateways)
-    async with plant.claim(*host):
-        await mesh.advance(dice.uniform(0, 5))
+    async with plant.claim(*host, *plant.workers):
+        is_long = dice.random() < 0.2
+        await mesh.advance(dice.uniform(0, 5) + LONG_S * is_long)
         # At worst, the server loses a reading that has its attestation, and that came after the voters' last checkpoint.
         readings = len(plant.history.readings)
         await mesh.until(lambda: len(plant.history.readings) > readings, within="10m")
@@ -40,7 +50,9 @@ async def power_cut(plant: Plant, dice: Random) -> None:
         await mesh.advance(age_s)
         with plant.trouble("power cut", halts=host):
             plant.history.store_damaged_at.append(mesh.elapsed_s)
-            mesh.cut_power(*host, unsynced=10 if dice.random() < 0.2 else age_s + 0.1)
+            mesh.cut_power(*host, unsynced=LONG_S if is_long else age_s + 0.1)
             await a_moment(plant, dice)
             for name in host:
                 mesh.launch(name)
+        if plant.workers:
+            await mesh.advance(REPAIR_S)
