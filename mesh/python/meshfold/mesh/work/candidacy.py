@@ -302,7 +302,9 @@ class Candidacy:
             journal.request_snapshot()
             state.outputs = memory.outputs
         head = TaskHead.of(self.spec, state.parts, self._me.clock.physical.now()[0])
-        highest = max(reported, state.unreachable, journal.mark)
+        # This node may have sent a change behind the gap, and never read it back. That has not counted, so nothing of it is lost.
+        is_unfinished = self._last_term.commits == (memory.number, state.unreachable)
+        highest = max(reported, 0 if is_unfinished else state.unreachable, journal.mark)
         if lost := commits_between(state.number, highest):
             self._give_up_commits(lost)
             # Event numbers will be used again, so readers must not take them for duplicates.
