@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import pty
 import termios
@@ -201,10 +202,13 @@ class Adapter(Scale):
 
 
 @pytest.mark.peers
+@pytest.mark.filterwarnings("ignore:.*BusABC.__del__:pytest.PytestUnraisableExceptionWarning")
 class TestCanAdapter(SourceConformance):
     @pytest.fixture
-    def peer(self, tmp_path: Path) -> Adapter:
-        return Adapter(tmp_path)
+    def peer(self, tmp_path: Path) -> Iterator[Adapter]:
+        yield Adapter(tmp_path)
+        # If the adapter is unplugged while python-can opens it, the finalizer of the unfinished bus raises. That must not hit a later test.
+        gc.collect()
 
 
 async def test_signals_are_scaled_and_an_error_frame_is_a_gap_that_ends_nothing(wire: Wire) -> None:
