@@ -121,7 +121,7 @@ async def test_a_member_with_its_replicas_gets_half_of_the_routes_and_readers_th
 
     await note(first, "kept")
     await note(second, next(names))
-    with pytest.raises(TooLarge, match="3 named readers"):
+    with pytest.raises(TooLarge, match="3 durable consumers"):
         await note(second, next(names))
     await note(office, next(names))
     await note(first, "kept", passed=2**40)

@@ -25,7 +25,10 @@ from owning import let_all_own
 KIB = 1024
 EVENT_BYTES = 4 * KIB
 #: Bytes per second.
-KBIT_16, KBIT_256, MBIT_2, MBIT_16 = 2000, 32_000, 250_000, 2_000_000
+KBIT_16 = 2000
+KBIT_256 = 32_000
+MBIT_2 = 250_000
+MBIT_16 = 2_000_000
 UTILISATION_MIN = 0.7
 
 BLOBS = [mf.route(f"plant/line/blobs-{number}", bytes, keep="1d") for number in range(4)]

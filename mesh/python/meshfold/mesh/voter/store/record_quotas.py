@@ -132,7 +132,7 @@ class RecordQuotas:
             reason = "that is the quota of a member without a role, and its replicas"
             fix = f"give {account} a role in rules.toml, {fix}"
         if used + amount > limit:
-            what = {"bytes": "bytes of records", "routes": "durable routes", "readers": "named readers"}[
+            what = {"bytes": "bytes of records", "routes": "durable routes", "readers": "durable consumers"}[
                 resource
             ]
             raise TooLarge(
