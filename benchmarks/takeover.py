@@ -34,7 +34,7 @@ from benchmarks.cluster import clustered
 from benchmarks.reference import SYNC_INTERVAL, Figure
 
 if TYPE_CHECKING:
-    from meshfold.mesh.work.work import Work
+    from meshfold.mesh.consumers.failover.work import Work
 
 __all__ = ("TAKEOVER_FIGURES", "takeover")
 

@@ -100,7 +100,9 @@ class Workers:
 
     def _start(self, name: str) -> None:
         processes = multiprocessing.get_context("forkserver")
-        processes.set_forkserver_preload(["meshfold.mesh.node.local", "meshfold.mesh.work.queues.queues"])
+        processes.set_forkserver_preload(
+            ["meshfold.mesh.node.local", "meshfold.mesh.consumers.queues.queues"]
+        )
         self._running[name] = processes.Process(target=work, args=(self._mode, name, self._context))
         self._running[name].start()
 

@@ -8,9 +8,9 @@ from operator import attrgetter
 from typing import Any
 
 import pytest
+from meshfold.mesh.consumers.queues.queues import Queues
+from meshfold.mesh.consumers.works import Works
 from meshfold.mesh.store.routes import DurableRoutes
-from meshfold.mesh.work.queues.queues import Queues
-from meshfold.mesh.work.works import Works
 from meshfold.testing import SimulatedMesh
 from node_parts import parts_of
 

@@ -16,6 +16,14 @@ if TYPE_CHECKING:
     from meshfold.core.errors import TransportClosed as TransportClosed
     from meshfold.core.errors import TransportTimeout as TransportTimeout
     from meshfold.mesh.base.reply import Reply as Reply
+    from meshfold.mesh.consumers.failover.work import TaskStatus as TaskStatus
+    from meshfold.mesh.consumers.failover.work import Work
+    from meshfold.mesh.consumers.pipelines.join import MeshJoinPlan as MeshJoinPlan
+    from meshfold.mesh.consumers.queues.consumer import QueueConsumer as QueueConsumer
+    from meshfold.mesh.consumers.queues.delay import not_before
+    from meshfold.mesh.consumers.queues.job import Job
+    from meshfold.mesh.consumers.queues.settlements import Settlement as Settlement
+    from meshfold.mesh.consumers.queues.work_queue import WorkQueue
     from meshfold.mesh.live import Bridge
     from meshfold.mesh.member.context import Context
     from meshfold.mesh.node import Member as Member
@@ -36,14 +44,6 @@ if TYPE_CHECKING:
     from meshfold.mesh.rpc.call_route import call
     from meshfold.mesh.rpc.control_log import NodeLog as NodeLog
     from meshfold.mesh.rpc.election import Election as Election
-    from meshfold.mesh.work.join import MeshJoinPlan as MeshJoinPlan
-    from meshfold.mesh.work.queues.consumer import QueueConsumer as QueueConsumer
-    from meshfold.mesh.work.queues.delay import not_before
-    from meshfold.mesh.work.queues.job import Job
-    from meshfold.mesh.work.queues.settlements import Settlement as Settlement
-    from meshfold.mesh.work.queues.work_queue import WorkQueue
-    from meshfold.mesh.work.work import TaskStatus as TaskStatus
-    from meshfold.mesh.work.work import Work
 
 __all__ = (
     "Bridge",
@@ -70,23 +70,23 @@ _HOMES = {
     "FlowAudit": "meshfold.mesh.protocol.flow_totals",
     "FoundLineage": "meshfold.mesh.protocol.event_search",
     "Handler": "meshfold.mesh.node.handling",
-    "Job": "meshfold.mesh.work.queues.job",
+    "Job": "meshfold.mesh.consumers.queues.job",
     "LocalMesh": "meshfold.mesh.node.local",
     "Member": "meshfold.mesh.node",
-    "MeshJoinPlan": "meshfold.mesh.work.join",
+    "MeshJoinPlan": "meshfold.mesh.consumers.pipelines.join",
     "Node": "meshfold.mesh.node",
-    "QueueConsumer": "meshfold.mesh.work.queues.consumer",
+    "QueueConsumer": "meshfold.mesh.consumers.queues.consumer",
     "QueueSnapshot": "meshfold.mesh.protocol.queues",
     "NodeLog": "meshfold.mesh.rpc.control_log",
     "NodePlacement": "meshfold.mesh.node.placement",
     "Problem": "meshfold.mesh.protocol.problem",
     "Report": "meshfold.mesh.protocol.report",
     "Reply": "meshfold.mesh.base.reply",
-    "Settlement": "meshfold.mesh.work.queues.settlements",
-    "TaskStatus": "meshfold.mesh.work.work",
-    "Work": "meshfold.mesh.work.work",
-    "WorkQueue": "meshfold.mesh.work.queues.work_queue",
-    "not_before": "meshfold.mesh.work.queues.delay",
+    "Settlement": "meshfold.mesh.consumers.queues.settlements",
+    "TaskStatus": "meshfold.mesh.consumers.failover.work",
+    "Work": "meshfold.mesh.consumers.failover.work",
+    "WorkQueue": "meshfold.mesh.consumers.queues.work_queue",
+    "not_before": "meshfold.mesh.consumers.queues.delay",
     "WriteAnswer": "meshfold.mesh.node",
     **dict.fromkeys(
         ("ConfigError", "MeshError", "TooLarge", "TransportClosed", "TransportTimeout"),

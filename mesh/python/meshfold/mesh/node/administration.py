@@ -26,8 +26,8 @@ from meshfold.mesh.voter.voter_admin import VoterAdmin, list_voters, recorded_me
 from meshfold.security import Authority, Identity, PolicyRecord
 
 if TYPE_CHECKING:
-    from meshfold.mesh.work.queues.host_client import HostClient
-    from meshfold.mesh.work.task_client import TaskClient
+    from meshfold.mesh.consumers.queues.host_client import HostClient
+    from meshfold.mesh.consumers.task_client import TaskClient
 
 __all__ = ("Administration",)
 

@@ -13,12 +13,12 @@ from meshfold.mesh.node.failover import STATE_BYTES
 
 if TYPE_CHECKING:
     from meshfold.core import JoinInput, MailboxDescriptor
-    from meshfold.mesh.work.join import MeshJoinPlan
-    from meshfold.mesh.work.operators_task import Build
-    from meshfold.mesh.work.queues.work_queue import WorkQueue
-    from meshfold.mesh.work.shuffle import Key
-    from meshfold.mesh.work.task import TaskSpec
-    from meshfold.mesh.work.work import Work
+    from meshfold.mesh.consumers.failover.work import Work
+    from meshfold.mesh.consumers.pipelines.join import MeshJoinPlan
+    from meshfold.mesh.consumers.pipelines.operators_task import Build
+    from meshfold.mesh.consumers.pipelines.shuffle import Key
+    from meshfold.mesh.consumers.pipelines.task import TaskSpec
+    from meshfold.mesh.consumers.queues.work_queue import WorkQueue
 
 __all__ = ("DeclaresWork",)
 
@@ -67,7 +67,7 @@ class DeclaresWork(Declares):
         :raises ConfigError: for a lease out of range
         """
         lease = to_seconds(lease, "lease")
-        from meshfold.mesh.work.operators_task import OperatorWiring, singleton_spec
+        from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring, singleton_spec
 
         start = self._starter(lease, keep, keep_bytes)
         return lambda build: start(
@@ -98,8 +98,8 @@ class DeclaresWork(Declares):
         :raises WiringError: also if the function does not read `route`
         """
         lease = to_seconds(lease, "lease")
-        from meshfold.mesh.work.operators_task import OperatorWiring
-        from meshfold.mesh.work.shuffle import partitioned_specs
+        from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring
+        from meshfold.mesh.consumers.pipelines.shuffle import partitioned_specs
 
         start = self._starter(lease, keep, keep_bytes)
         keys = {route: by} if isinstance(route, Route) else dict(route)
@@ -128,7 +128,7 @@ class DeclaresWork(Declares):
         :raises WiringError: if no kind of join is correct for the inputs
         """
         lease = to_seconds(lease, "lease")
-        from meshfold.mesh.work.join import MeshJoinPlan
+        from meshfold.mesh.consumers.pipelines.join import MeshJoinPlan
 
         start = self._starter(lease, keep, keep_bytes)
         return MeshJoinPlan(name, left, right, within, partitions, state_bytes, start, afresh=afresh)
@@ -161,7 +161,7 @@ class DeclaresWork(Declares):
         :raises SchemaMismatch: if `poison` has another schema than `jobs`
         """
         lease = to_seconds(lease, "lease")
-        from meshfold.mesh.work.queues.settings import QueueSettings
+        from meshfold.mesh.consumers.queues.settings import QueueSettings
 
         settings = QueueSettings.of(name, jobs, descriptor, results, poison, groups)
         start = self._starter(lease, keep, keep_bytes) if host else None

@@ -21,11 +21,11 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.security import Identity, Keyring
 
 if TYPE_CHECKING:
+    from meshfold.mesh.consumers.pipelines.term import Term
+    from meshfold.mesh.consumers.queues.queues import Queues
+    from meshfold.mesh.consumers.task_client import TaskClient
+    from meshfold.mesh.consumers.works import Works
     from meshfold.mesh.store.lazy_store import LazyStore
-    from meshfold.mesh.work.queues.queues import Queues
-    from meshfold.mesh.work.task_client import TaskClient
-    from meshfold.mesh.work.term import Term
-    from meshfold.mesh.work.works import Works
 
 __all__ = ("STATE_BYTES", "Failover")
 
@@ -76,7 +76,7 @@ class Failover:
         return self._works
 
     def _create_works(self) -> Works:
-        from meshfold.mesh.work.works import Works
+        from meshfold.mesh.consumers.works import Works
 
         return Works(
             self._me,
@@ -99,7 +99,7 @@ class Failover:
         return self._queues
 
     def _create_queues(self) -> Queues:
-        from meshfold.mesh.work.queues.queues import Queues
+        from meshfold.mesh.consumers.queues.queues import Queues
 
         return Queues(
             self._me,
@@ -113,7 +113,7 @@ class Failover:
 
     def task_client(self, name: TaskName) -> TaskClient:
         """Return a connection to whichever node runs a task."""
-        from meshfold.mesh.work.task_client import TaskClient
+        from meshfold.mesh.consumers.task_client import TaskClient
 
         directory = self._trust.directory
         return TaskClient(

@@ -1,0 +1,3 @@
+"""Failover: leases, and checkpoints at the broker."""
+
+__all__ = ()

@@ -1,0 +1,3 @@
+"""Tasks that run in a graph: ordered, and with a state."""
+
+__all__ = ()

@@ -1,0 +1,156 @@
+"""`StepRunner`: gives a task its events in the steps that `StepPlanner` plans."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from meshfold.core import Event
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import Subtasks
+from meshfold.mesh.consumers.pipelines.step_planner import SLOW_S, TRIES_MAX, StepPlanner
+from meshfold.mesh.consumers.pipelines.task import Clearing, Piece
+from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold.mesh.consumers.pipelines.task_inputs import TaskInputs
+from meshfold.mesh.consumers.pipelines.turns import Turns
+
+__all__ = ("StepRunner",)
+
+#: Seconds after which a function that has not returned is a problem.
+HANGS_S: Final = 30.0
+
+
+class StepRunner:
+    """Runs the steps of one term.
+
+    :param last_error: why the last trial has failed, if this node knows
+    """
+
+    def __init__(
+        self, scope: Scope, turns: Turns, graph: TaskGraph, inputs: TaskInputs, last_error: str
+    ) -> None:
+        #: held while a step runs in a thread
+        self.between_steps = asyncio.Lock()
+        #: whether it takes no more events, because the task has to be made anew
+        self.has_stopped = False
+        #: whether the last step was announced
+        self.is_on_trial = False
+        #: the events of all its steps
+        self.taken = 0
+        self._longest_s = 0.0
+        self._is_in_step = False
+        self._scope = scope
+        self._turns = turns
+        self._graph = graph
+        self._inputs = inputs
+        self._last_error = last_error
+        self._planner = StepPlanner(graph.head.trial)
+
+    @property
+    def was_slow(self) -> bool:
+        """Whether a step may have cost the term its lease: it has taken long, or has not ended."""
+        return self._is_in_step or self._longest_s > SLOW_S
+
+    def stop(self) -> None:
+        """Take no more events."""
+        self.has_stopped = True
+
+    def clear(self, clearing: Clearing) -> None:
+        """Have the task start afresh. Raises as `Task.clear`."""
+        self._graph.clear(clearing)
+        self.stop()
+
+    def caught_up(self) -> None:
+        """Note that no event waits."""
+        self._planner.caught_up()
+        self._graph.head.trial = None
+        self.is_on_trial = False
+
+    async def work_on(self, piece: Piece, commit: Callable[[], Awaitable[None]], events_max: int) -> bool:
+        """Do a piece, or its beginning. Return whether that was announced in a commit. Raises as `commit`."""
+        if self.has_stopped:
+            return False
+        if piece.clearing is not None:
+            self._inputs.done(1)
+            self.clear(piece.clearing)
+        elif piece.action is not None:
+            await self._turns.run(partial(self._act, piece.action))
+        elif piece.unusable:
+            events = piece.events[: self._graph.dead.room_for(piece.events)]
+            self._bury(events, piece.description, piece.unusable)
+        elif self._graph.task.calls_functions:
+            return await self._step(piece.events[:events_max], commit)
+        else:
+            await self._turns.run(partial(self._take_in_loop, piece.events[:events_max]))
+        return False
+
+    def _act(self, action: Callable[[], None]) -> None:
+        if not self.has_stopped:
+            self._graph.advance()
+            action()
+            self._inputs.done(1)
+
+    def _bury(self, events: list[Event[Any]], description: bytes, reason: str) -> None:
+        for event in events:
+            self._graph.task.bury(event, description, reason)
+        self._inputs.done(len(events))
+
+    async def _step(self, waiting: list[Event[Any]], commit: Callable[[], Awaitable[None]]) -> bool:
+        graph = self._graph
+        step = self._planner.next(graph.dead.room_for(waiting))
+        events = waiting[: step.events]
+        self.is_on_trial = step.trial is not None
+        graph.head.trial = step.trial
+        if step.gives_up:
+            reason = self._last_error or f"its process has ended {TRIES_MAX} times while it alone was handled"
+            self._bury(events, events[0].route.schema.description, reason)
+            self._planner = StepPlanner(None)
+            return True
+        if step.trial is not None:
+            await commit()
+        if step.in_thread:
+            await self._take_in_thread(events)
+        else:
+            await self._turns.run(partial(self._take_in_loop, events))
+        return step.trial is not None
+
+    def _take_in_loop(self, events: list[Event[Any]]) -> None:
+        if not self.has_stopped:
+            self._graph.advance()
+            self._done(events, *self._take(events))
+
+    async def _take_in_thread(self, events: list[Event[Any]]) -> None:
+        name = self._graph.spec.name.text
+        async with self.between_steps, Subtasks() as subtasks:
+            if self.has_stopped:
+                return
+            self._graph.advance()
+            taking = subtasks.start(asyncio.to_thread(self._take, events))
+            try:
+                await asyncio.wait([taking], timeout=HANGS_S)
+                if not taking.done():
+                    text = f"a function of {name} has not returned from the event {events[0].id} for {HANGS_S:g} s"
+                    self._scope.report(f"{name} hangs", text)
+                self._done(events, *await taking)
+            finally:
+                self._scope.clear(f"{name} hangs")
+
+    def _take(self, events: list[Event[Any]]) -> tuple[float, int]:
+        """Return the seconds and the bytes of outputs that it has taken."""
+        graph = self._graph
+        begun_s = self._scope.loop.time()
+        output_bytes = graph.output_bytes
+        self._is_in_step = True
+        graph.task.take(events[0].route, events)
+        return self._scope.loop.time() - begun_s, graph.output_bytes - output_bytes
+
+    def _done(self, events: list[Event[Any]], seconds: float, output_bytes: int) -> None:
+        self._graph.head.trial = None
+        self._last_error = ""
+        self.taken += len(events)
+        self._longest_s = max(self._longest_s, seconds)
+        self._is_in_step = False
+        self._inputs.done(len(events))
+        self._planner.done(len(events), seconds, output_bytes, self._graph.room_bytes)

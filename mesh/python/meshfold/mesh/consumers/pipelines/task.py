@@ -1,0 +1,199 @@
+"""What a term needs from the task that it runs."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Literal, NamedTuple
+
+from meshfold.core import Event, Graph, Route
+from meshfold.core.errors import SchemaMismatch, WiringError
+from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold.mesh.consumers.dead_letters import DeadLetters
+from meshfold.mesh.member.work_names import TaskName
+
+__all__ = (
+    "FRAME_BYTES",
+    "STATE_BYTES_MAX",
+    "Clearing",
+    "Piece",
+    "StoredSpan",
+    "Task",
+    "TaskContext",
+    "TaskSpec",
+    "incomplete_input",
+    "waiting_for_program",
+)
+
+#: The shortest time between two commits of a graph, in seconds. Outputs of this time share a commit.
+COMMIT_S: Final = 0.02
+#: Bytes that a batch needs in the store beyond its events, with its share of the proofs.
+FRAME_BYTES: Final = 1024
+#: A commit must fit the 64 MiB of a batch.
+STATE_BYTES_MAX: Final = 60 * 1024 * 1024
+
+#: What a task forgets when it starts afresh: the state of its operators, or its dead letters too.
+Clearing = Literal["state", "all"]
+
+
+class StoredSpan(NamedTuple):
+    """When a batch was stored, by the broker's clock."""
+
+    #: the time of the entry that was read before it, and that of its own last entry
+    after_ns: int
+    until_ns: int
+
+
+_NEVER: Final = StoredSpan(0, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """The next thing for a task to do: take some events, make dead letters of them, start afresh, or call `action`."""
+
+    events: list[Event[Any]]
+    #: why the events cannot be used, if so, and the description of the schema that their values have then
+    unusable: str = ""
+    description: bytes = b""
+    clearing: Clearing | None = None
+    action: Callable[[], None] | None = None
+    #: in a partition: when its events were stored as inputs, and whether it has come through the inbox
+    stored: StoredSpan = _NEVER
+    is_shuffled: bool = False
+    #: the side inputs that its shuffle did not read
+    lacking: tuple[Route[Any], ...] = ()
+    #: the address of its side input, if this version does not have that. The task passes over it
+    unknown_input: str = ""
+
+    @property
+    def size(self) -> int:
+        """How far it moves the task on."""
+        return 1 if self.clearing or self.action else len(self.events)
+
+
+class Task(ABC):
+    """A state machine that reads events, and publishes its outputs in a graph.
+
+    Its methods run in the node's event loop, one at a time. Only `take` may run in a thread, if it `calls_functions`.
+    """
+
+    #: whether `take` calls functions of the user, which may be slow or end the process
+    calls_functions = True
+
+    def __init__(self, context: TaskContext) -> None:
+        self._context = context
+        #: when its current or last batch was stored
+        self.stored = _NEVER
+
+    @abstractmethod
+    def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
+        """Process the next events of an input."""
+
+    @abstractmethod
+    def save(self, *, whole: bool) -> SavedParts:
+        """Return the state in named parts. Only parts that have changed are written.
+
+        :param whole: return no increments
+        """
+
+    @abstractmethod
+    def clear(self, clearing: Clearing) -> None:
+        """Start afresh. The task is saved once more, and then made anew from that.
+
+        :raises WiringError: if this kind of task cannot
+        """
+
+    def unpack(self, events: list[Event[Any]]) -> list[Piece]:
+        """Return what is to be done for the events of a stored batch. It must not change the state.
+
+        :raises SchemaMismatch: from `waiting_for_program`
+        """
+        return [Piece(events)]
+
+    def finished_batch(self) -> None:
+        """Note that all pieces of the last `unpack` are done."""
+        return
+
+    def bury(self, event: Event[Any], description: bytes, reason: str) -> None:
+        """Make a dead letter of an event whose value has the described schema."""
+        self._context.dead.add(event, description, "", reason)
+
+    def late_events(self) -> int:
+        """Return how many events its operators have dropped as late since it was made."""
+        return 0
+
+    def has_room(self) -> bool:
+        """Whether `take` may be called."""
+        return True
+
+    def advance(self) -> int | None:
+        """Act on the time of the graph. Return when to call this next, in ns of that time."""
+        return None
+
+    def gauges(self) -> dict[str, int]:
+        """Return figures of the present, for the metrics."""
+        dead = self._context.dead
+        return {"dead_letters": len(dead), "dead_letters_full": int(dead.is_full)}
+
+    def committed(self, outputs: list[OutputBatch]) -> None:
+        """Note that the last `save` was committed with these outputs."""
+        return
+
+    def store_lost(self) -> list[OutputBatch]:
+        """Note that the broker has lost data. Return the outputs that have no outbox, and must be stored again."""
+        return []
+
+
+@dataclass(frozen=True, slots=True)
+class TaskContext:
+    """What a task is made from."""
+
+    graph: Graph
+    #: the parts of the last commit; empty for a new task
+    saved: Mapping[str, bytes]
+    #: saved with the state, and reported to the other candidates
+    counters: Counter[str]
+    #: saved with the state, too
+    dead: DeadLetters
+    #: returns the last reported counters of another task of the work; none while it does not run
+    counters_of: Callable[[str], Mapping[str, int]]
+
+
+@dataclass(frozen=True, slots=True)
+class TaskSpec:
+    """The declaration of a task."""
+
+    name: TaskName
+    make: Callable[[TaskContext], Task]
+    inputs: tuple[Route[Any], ...]
+    outputs: tuple[Route[Any], ...]
+    #: further routes of its graph
+    routes: tuple[Route[Any], ...]
+    #: the settings that cannot change once there is a state, in words
+    shape: str
+    #: limit for the state and the outputs of one commit, and for the dead letters among that
+    state_bytes: int
+    dead_bytes: int
+    commit_s: float = COMMIT_S
+    #: of a shuffle: returns all tasks of its work with one more partition, which an earlier version may have had
+    with_idle_partition: Callable[[], list[TaskSpec]] | None = None
+    #: of a partition: the inputs of its work that have no key
+    side_inputs: tuple[Route[Any], ...] = ()
+
+
+def incomplete_input(route: Route[Any]) -> WiringError:
+    """Return the error for an input with the contract `latest`."""
+    return WiringError(
+        f"{route.text} has the contract `latest`, but work that fails over needs every event of its inputs",
+        fix="use a route with `at_least_once`",
+        item=route.text,
+    )
+
+
+def waiting_for_program(route: str, why: str) -> SchemaMismatch:
+    """Return the error for an event that another version of the program can probably use. The task waits in front of it."""
+    return SchemaMismatch(
+        why, fix="deploy the version that reads it, or roll its producer back", route=route, waits=True
+    )

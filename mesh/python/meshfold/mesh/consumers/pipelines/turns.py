@@ -1,0 +1,33 @@
+"""`Turns`: lets the tasks of a node use its event loop one after the other, and leaves time for all else."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from meshfold.mesh.consumers.pipelines.step_planner import STEP_S
+
+__all__ = ("Turns",)
+
+#: Seconds without steps after `STEP_S` of them. Renewing a lease takes many rounds of the event loop, so one round is too little.
+REST_S: Final = 0.001
+
+
+class Turns:
+    """Shared by all tasks of a node."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._busy_s = 0.0
+
+    async def run(self, step: Callable[[], object]) -> None:
+        """Call a function when the tasks that have asked earlier have had their turn."""
+        loop = asyncio.get_running_loop()
+        async with self._lock:
+            if self._busy_s >= STEP_S:
+                self._busy_s = 0.0
+                await asyncio.sleep(REST_S)
+            begun_s = loop.time()
+            step()
+            self._busy_s += loop.time() - begun_s

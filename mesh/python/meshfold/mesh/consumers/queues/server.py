@@ -1,0 +1,191 @@
+"""Answers the queries about the queues that this node runs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final, TypeVar
+
+from msgspec import structs
+
+from meshfold.core.errors import GrantDenied, NotLeader, SchemaMismatch
+from meshfold.core.model.registry import Action
+from meshfold.mesh.consumers.failover.work import Work
+from meshfold.mesh.consumers.pipelines.term import Term
+from meshfold.mesh.consumers.queues.queue_task import QueueTask
+from meshfold.mesh.member.authorization import require_action
+from meshfold.mesh.member.work_names import require_work
+from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.queues import (
+    QUEUE_CANCEL,
+    QUEUE_LEASE,
+    QUEUE_LEAVE,
+    QUEUE_PURGE,
+    QUEUE_REDRIVE,
+    QUEUE_SETTLE,
+    QUEUE_SHOW,
+    TASK,
+    Cancel,
+    Cancelled,
+    Leased,
+    LeaseQuery,
+    LeaveQuery,
+    MemberQuery,
+    PurgeQueue,
+    QueuePurged,
+    QueueSnapshot,
+    Redrive,
+    Redriven,
+    Settled,
+    SettleQuery,
+    ShowQueue,
+)
+from meshfold.mesh.rpc.responder import Responder
+from meshfold.security import GrantBook, Identity
+
+__all__ = ("QueueServer",)
+
+Query = TypeVar("Query", bound=MemberQuery)
+
+#: Seconds that `queue_lease` waits for a job.
+POLL_S: Final = 0.5
+#: One `queue_purge` looks so often whether the route has further jobs, with so many seconds between.
+PURGE_LOOKS: Final = 10
+PURGE_LOOK_S: Final = 0.1
+#: So many looks must find none, because the next jobs may be on their way from the broker.
+EMPTY_LOOKS: Final = 3
+
+
+class QueueServer:
+    """Checks grants, passes queries to their queues, and answers after the commit."""
+
+    def __init__(self, node_name: str, book: GrantBook, responder: Responder) -> None:
+        self._node_name = node_name
+        self._book = book
+        #: the queues for which this node is a candidate
+        self.hosted: dict[str, Work] = {}
+        responder.serve(QUEUE_LEASE, self._lease)
+        responder.serve(QUEUE_SETTLE, self._settle)
+        responder.serve(QUEUE_LEAVE, self._leave)
+        responder.serve(QUEUE_SHOW, self._show)
+        responder.serve(QUEUE_REDRIVE, self._redrive)
+        responder.serve(QUEUE_CANCEL, self._cancel)
+        responder.serve(QUEUE_PURGE, self._purge)
+
+    def _running(self, name: str) -> tuple[Term, QueueTask]:
+        work = self.hosted.get(name)
+        term = None if work is None else work.term(TASK)
+        if term is None or not isinstance(term.task, QueueTask):
+            raise NotLeader(f"{self._node_name} does not run {name[:60]}", group=name, leader=None)
+        term.step()
+        return term, term.task
+
+    def _of_consumer(self, sender: Identity, query: Query) -> Query:
+        """Check a consumer's query. Its name gets that of its node in front, so that no node can act for another."""
+        require_work(self._book, sender, query.queue, Action.WRITE_REQUEST, Action.OWN)
+        return structs.replace(query, member=f"{sender.name}/{query.member.replace('/', '-')}")
+
+    def _require_jobs(self, sender: Identity, task: QueueTask) -> None:
+        book = self._book
+        jobs = task.settings.jobs
+        decision = book.require(sender.tag, Action.PAYLOAD_OPEN, jobs.addr)
+        if decision.limits or book.opens_since(sender.tag, Action.PAYLOAD_OPEN, jobs.addr):
+            raise GrantDenied(
+                f"the grant of {sender.name} on {jobs.text} has limits, which a queue cannot enforce",
+                fix="issue one without caveats",
+                principal=sender.name,
+                action="PAYLOAD_OPEN",
+                route=jobs.text,
+            )
+
+    async def _lease(self, sender: Identity, asked: LeaseQuery) -> Leased:
+        query = self._of_consumer(sender, asked)
+        term, task = self._running(query.queue)
+        self._require_jobs(sender, task)
+        if query.results and task.settings.results is None:
+            raise SchemaMismatch(
+                f"{self._node_name} runs {query.queue} without a route for results",
+                fix="declare the queue in the same way on all nodes",
+                route=task.settings.jobs.text,
+            )
+        joined = task.join(query)
+        leased = task.lease(query)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(POLL_S):
+                while query.count and not leased.leases and not leased.schema:
+                    await task.changed.wait()
+                    term.step()
+                    leased = task.lease(query)
+        if joined or leased.leases:
+            await term.commit()
+        return leased
+
+    async def _settle(self, sender: Identity, asked: SettleQuery) -> Settled:
+        query = self._of_consumer(sender, asked)
+        term, task = self._running(query.queue)
+        settled = task.settle(query)
+        await term.commit()
+        return settled
+
+    async def _leave(self, sender: Identity, asked: LeaveQuery) -> Nothing:
+        query = self._of_consumer(sender, asked)
+        term, task = self._running(query.queue)
+        task.leave(query)
+        await term.commit()
+        return NOTHING
+
+    async def _show(self, sender: Identity, query: ShowQueue) -> QueueSnapshot:
+        # The voters ask for the same grant before they list the names of queues.
+        require_action(self._book, sender, Action.META_READ, "see queues")
+        _, task = self._running(query.queue)
+        book = self._book
+        jobs = task.settings.jobs.addr
+        book.require(sender.tag, Action.META_READ, jobs)
+        snapshot = task.snapshot(self._node_name)
+        try:
+            self._require_jobs(sender, task)
+        except GrantDenied:
+            # The message of an exception often contains parts of the job.
+            letters = tuple(structs.replace(letter, reason="") for letter in snapshot.dead_letters)
+            snapshot = structs.replace(snapshot, dead_letters=letters)
+        return snapshot
+
+    async def _redrive(self, sender: Identity, query: Redrive) -> Redriven:
+        require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
+        term, task = self._running(query.queue)
+        count = task.redrive(
+            f"{sender.name}/redrive/{query.request}", None if query.jobs is None else set(query.jobs)
+        )
+        await term.commit()
+        return Redriven(count)
+
+    async def _cancel(self, sender: Identity, query: Cancel) -> Cancelled:
+        require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
+        term, task = self._running(query.queue)
+        count = task.cancel(f"{sender.name}/cancel/{query.request}", query.jobs)
+        await term.commit()
+        return Cancelled(count)
+
+    async def _purge(self, sender: Identity, query: PurgeQueue) -> QueuePurged:
+        require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
+        term, task = self._running(query.queue)
+        before = task.purged
+        task.purge(only_dead=query.only_dead)
+        term.check_room()
+        finished = query.only_dead or await _reaches_end(term)
+        if finished and not query.only_dead:
+            task.end_purge()
+        after = task.purged
+        await term.commit()
+        return QueuePurged(before, after, finished)
+
+
+async def _reaches_end(term: Term) -> bool:
+    """Wait a moment for a term to read all stored jobs. Return whether it has."""
+    empty = 0
+    for _ in range(PURGE_LOOKS):
+        await asyncio.sleep(PURGE_LOOK_S)
+        empty += term.inputs.caught_up
+        if empty >= EMPTY_LOOKS and term.inputs.caught_up:
+            return True
+    return False

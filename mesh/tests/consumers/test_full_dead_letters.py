@@ -1,0 +1,58 @@
+"""Work whose dead-letter store is full waits, says so, and loses no event."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import meshfold as mf
+import pytest
+from meshfold.mesh.consumers import dead_letters
+from meshfold.testing import SimulatedMesh
+from simulated_work import NUMBERS, RESULTS, Plant, doubling
+
+COUNT = 600
+ONCE = mf.MailboxDescriptor(delivery_mode="mpmc_unique", retry=mf.Retry(0))
+
+
+@pytest.mark.parametrize("kind", ["singleton", "singleton with long reasons", "partitions", "queue"])
+async def test_a_full_store_stops_the_work_until_its_dead_letters_are_redriven(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    reasons = ["a bug" * 200]
+
+    def check(number: int) -> int:
+        if reasons:
+            raise mf.Rejected(reasons[0])
+        return number
+
+    async def worker(node: mf.Node, stop: asyncio.Event) -> None:
+        if kind == "partitions":
+            node.partitioned("sums", route=NUMBERS, by=str, partitions=2)(doubling(check))
+        elif kind == "queue":
+            async for job in node.queue("sums", NUMBERS, ONCE, results=RESULTS).consumer(prefetch=32):
+                with contextlib.suppress(mf.Rejected), job:
+                    job.ack(2 * check(job.value))
+        else:
+            node.singleton("sums", state_bytes=1 << 20)(doubling(check))
+
+    if kind != "singleton with long reasons":
+        monkeypatch.setattr(dead_letters, "DEAD_MAX", 50)
+    mesh = simulated_mesh
+    mesh.allow_failures("a bug")
+    plant = await Plant.start(mesh)
+    await plant.store(range(COUNT))
+    await mesh.start(worker)
+    await mesh.advance(5)
+    mesh.kill("worker")
+    await mesh.restart("worker")
+    await mesh.advance(15)
+    problems = (await mesh.status()).problems
+    assert problems and all("its dead-letter store is full, so it waits" in line for line in problems)
+
+    reasons.clear()
+    await mesh.command(f"{'queue' if kind == 'queue' else 'work'} redrive sums")
+    await mesh.until(lambda: len(plant.results) >= COUNT)
+    await plant.is_well()
+    assert sorted(plant.results) == list(range(0, 2 * COUNT, 2))
+    mesh.kill("worker")

@@ -1,0 +1,58 @@
+"""A network of actors runs in a singleton, and fails over with it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from meshfold.core import Graph
+from meshfold.core.actors import Actor, In, Network, Out, Tick, template
+from meshfold.core.errors import WiringError
+from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring
+from meshfold.testing import SimulatedMesh
+from simulated_work import NUMBERS, RESULTS, Plant, singleton
+
+
+class Total(Actor):
+    in_ = In(int)
+    out = Out(int)
+
+    @dataclass
+    class State:
+        total: int = 0
+
+    def run(self, tick: Tick[State]) -> None:
+        tick.state.total += tick[self.in_]
+        tick.done(out=tick.state.total)
+
+
+def build(graph: Graph, run: Any = "inline") -> None:
+    net = Network(graph, "line")
+    net.add("double", template("multiply", b=2), types={"a": int})
+    net.add("total", Total, run=run)
+    net.connect("double.out", "total.in")
+    net.start()
+    graph.connect(NUMBERS, net.route("double.a"))
+    graph.connect(net.route("total.out"), RESULTS)
+
+
+def test_the_ports_are_neither_inputs_nor_outputs_of_the_work() -> None:
+    wiring = OperatorWiring.of("totals", build, None)
+    assert (wiring.inputs, wiring.outputs) == ((NUMBERS,), (RESULTS,))
+
+
+def test_an_actor_in_a_thread_is_refused() -> None:
+    with pytest.raises(WiringError, match="total runs in a thread"):
+        OperatorWiring.of("totals", lambda graph: build(graph, "thread"), None)
+
+
+async def test_the_state_of_an_actor_fails_over(simulated_mesh: SimulatedMesh) -> None:
+    plant = await Plant.start(simulated_mesh)
+    await plant.source.share(NUMBERS, contract="at_least_once").ready()
+    await plant.workers(singleton(build), singleton(build))
+    plant.source.graph.publish_many(NUMBERS, [1, 2])
+    await plant.has([2, 6])
+    simulated_mesh.kill("w1")
+    plant.source.graph.publish_many(NUMBERS, [3, 4])
+    await plant.has([2, 6, 12, 20])

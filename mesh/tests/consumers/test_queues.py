@@ -1,0 +1,192 @@
+"""Work queues over a real server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import time
+
+import pytest
+from meshfold.core import MailboxDescriptor, Retry, Schema, route
+from meshfold.core.errors import GrantDenied, LeaseExpired, SchemaMismatch, WiringError
+from meshfold.core.model.registry import Action
+from meshfold.core.payloads.lazy import LazyPayloadSource
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.queues import QUEUE_LEASE, QUEUE_SHOW, LeaseQuery, ShowQueue
+from meshfold.mesh.telemetry.metrics import render
+from meshfold.security import Capability, Caveat, CaveatKind
+from node_parts import parts_of
+from waiting import WAIT_S, until
+from working import LEASE_S, collect, worker
+
+JOBS = route("hub", "in", "jobs", schema=Schema.int())
+DONE = route("line", "out", "done", schema=Schema.int())
+POISON = route("line", "out", "poison", schema=Schema.int())
+
+
+@pytest.fixture(autouse=True)
+def patient_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No consumer counts as silent, however busy the machine is."""
+    monkeypatch.setattr("meshfold.mesh.consumers.queues.members.SILENT_NS", 600 * 10**9)
+
+
+@pytest.mark.simulated
+async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> None:
+    rules = MailboxDescriptor(4, "mpmc_unique", lease=600.0)
+    mesh.grant("hub", Capability(Action.WRITE_REQUEST, "state.internal.work.squares.>"))
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        hub.share(JOBS, contract="at_least_once")
+        hub.graph.publish_many(JOBS, list(range(20)))
+        first = a.queue("squares", JOBS, rules, results=DONE, lease=LEASE_S)
+        async with hub.queue("squares", JOBS, results=DONE, host=False).consumer() as consumer:
+            slow = await consumer.areceive()
+            done = collect(hub, DONE)
+            second = b.queue("squares", JOBS, rules, results=DONE, lease=LEASE_S)
+            await first.close()
+            async for job in consumer:
+                job.ack(job.value**2)
+                if job.value == 19:
+                    break
+            await slow.ack(0)
+        await until(lambda: len(done) >= 20)
+        assert [one.value for one in done] == [at**2 for at in range(1, 20)] + [0]
+        assert done[-1].parents == [slow.id] and done[-1].trace == slow.event.trace
+        (group,) = (await second.snapshot(WAIT_S)).groups
+        assert (group.acks, group.redeliveries) == (20, 0)
+
+
+async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        shared = hub.share(JOBS, contract="at_least_once")
+        for number, qos in enumerate((0, 5)):
+            hub.graph.publish(JOBS, number, qos=qos)
+        await shared.reached("durable", WAIT_S)
+        rules = MailboxDescriptor(8, "mpmc_unique", "priority_stable", retry=Retry(4, backoff=0.2, factor=1))
+        async with a.queue("ranked", JOBS, rules, lease=LEASE_S).consumer() as consumer:
+            urgent = await consumer.areceive()
+            await urgent.ack()
+            other = await consumer.areceive()
+            began = time.monotonic()
+            other.nack()
+            again = await consumer.areceive()
+            assert (urgent.value, again.id, again.attempt) == (1, other.id, 2)
+            assert time.monotonic() - began >= 0.2
+        assert b'meshfold_outbox_unsent_batches{node="hub",route="hub/in/jobs"} 0' in render(
+            [await hub.report("outboxes")]
+        )
+
+
+async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(JOBS, contract="at_least_once")
+        event = hub.graph.publish(JOBS, 1)
+        rules = MailboxDescriptor(8, "mpmc_unique", retry=Retry(1, backoff=0))
+        queue = a.queue("orders", JOBS, rules, poison=POISON, groups=["print", "bill"], lease=LEASE_S)
+        printer = queue.consumer()
+        for _ in range(2):
+            with pytest.raises(OSError), await printer.areceive():
+                raise OSError("no paper")
+        poison = collect(hub, POISON)
+        await until(lambda: poison)
+        assert poison[0].operator == "orders poison: print, attempt 2: OSError: no paper"
+        assert b'what="dead_letters",work="orders"} 1.0' in render([await a.report()])
+        await (await queue.consumer("bill").areceive()).ack()
+        assert [await queue.redrive(jobs, timeout=WAIT_S) for jobs in (["other"], None, None)] == [0, 1, 0]
+        again = await printer.areceive()
+        assert (again.id, again.attempt) == (event.id, 1)
+        await again.ack()
+        assert (await queue.snapshot(WAIT_S)).depth == 0
+
+
+async def test_the_result_of_an_expired_lease_is_dropped(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(JOBS, contract="at_least_once")
+        hub.graph.publish(JOBS, 1)
+        queue = a.queue("slow", JOBS, MailboxDescriptor(retry=Retry(999, backoff=0)), results=DONE)
+        consumer = queue.consumer(job_timeout=0.2)
+        late = await consumer.areceive()
+        again = await asyncio.to_thread(consumer.receive, WAIT_S)
+        assert again is not None and "DELIVERY_DUPLICATED" in again.event.taints
+        with pytest.raises(LeaseExpired):
+            await late.ack(1)
+        assert "published" not in (await queue.snapshot(WAIT_S)).counters
+
+
+async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        with pytest.raises(WiringError, match="no group"):
+            await a.queue("jobs", JOBS).consumer("unknown").areceive()
+        with pytest.raises(SchemaMismatch):
+            await b.queue("jobs", JOBS, results=DONE, host=False).consumer().areceive()
+        host = parts_of(hub).failover.queues.host_of("jobs")
+        with pytest.raises(GrantDenied):
+            await host.ask(QUEUE_LEASE, LeaseQuery("jobs", "consumers", "thief", 1, b""), WAIT_S)
+        with pytest.raises(GrantDenied):
+            await host.redrive(None, WAIT_S)
+        with pytest.raises(GrantDenied):
+            await host.cancel(["job"], WAIT_S)
+        with pytest.raises(GrantDenied):
+            await host.purge(WAIT_S, only_dead=False)
+
+
+async def meshfold_queue(*args: str, code: int = 0) -> str:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "meshfold", "queue", *args, stdout=asyncio.subprocess.PIPE
+    )
+    out, _ = await process.communicate()
+    assert process.returncode == code
+    return out.decode()
+
+
+@pytest.mark.slow
+async def test_the_commands_list_show_and_redrive(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(JOBS, contract="at_least_once")
+        hub.graph.publish(JOBS, 1)
+        job = await a.queue("line/jobs", JOBS, lease=LEASE_S).consumer().areceive()
+        await job.nack(retryable=False, reason="no paper")
+        assert (await meshfold_queue("ls")).splitlines()[1].split() == ["line/jobs", "a", "0", "1", "0", "1"]
+        assert f"{job.id}  consumers, attempt 1: no paper" in await meshfold_queue("show", "line/jobs")
+        assert json.loads(await meshfold_queue("ls", "--json"))["queues"][0]["dead"] == 1
+        assert (
+            json.loads(await meshfold_queue("show", "line/jobs", "--json"))["dead_letters"][0]["job"]
+            == job.id
+        )
+        await meshfold_queue("redrive", "line/jobs", "--job", "other", code=1)
+        assert json.loads(await meshfold_queue("redrive", "line/jobs", "--json"))["redriven"] == 1
+
+
+@pytest.mark.slow
+async def test_a_worker_opens_a_lazy_job_at_its_producer(mesh: LocalMesh) -> None:
+    scans = route("hub", "in", "scans", schema=Schema.bytes())
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(scans, contract="at_least_once")
+        hub.graph.payloads.publish(scans, LazyPayloadSource(lambda: bytes(1_000_000)))
+        job = await a.queue("scans", scans).consumer().areceive()
+        assert (await a.graph.payloads.aopen(job.event)).data == bytes(1_000_000)
+
+
+async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -> None:
+    # Nodes with such names may not read the queue by default.
+    since = (Caveat(CaveatKind.SINCE_MS, (1,)),)
+    mesh.grant("link-late", Capability(Action.META_READ, ">"), Capability(Action.PAYLOAD_OPEN, ">", since))
+    mesh.grant("outsider", Capability(Action.OWN, "outsider.>"))
+    async with (
+        mesh.node("hub") as hub,
+        worker(mesh, "a") as a,
+        mesh.node("link-late") as late,
+        mesh.node("outsider") as blind,
+    ):
+        hub.share(JOBS, contract="at_least_once")
+        hub.graph.publish(JOBS, 1)
+        job = await a.queue("jobs", JOBS, lease=LEASE_S).consumer().areceive()
+        await job.nack(retryable=False, reason="secret")
+        for node, reason in ((hub, "consumers, attempt 1: secret"), (late, "")):
+            snapshot = await parts_of(node).failover.queues.host_of("jobs").snapshot(WAIT_S)
+            assert [letter.reason for letter in snapshot.dead_letters] == [reason]
+        for name in ("jobs", "unknown"):
+            with pytest.raises(GrantDenied, match="may not see queues"):
+                await parts_of(blind).requester.ask(
+                    parts_of(a).me.identity, QUEUE_SHOW, ShowQueue(name), WAIT_S
+                )

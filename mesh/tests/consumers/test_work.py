@@ -1,0 +1,530 @@
+"""Singletons, partitions and joins over a real server. `tools/kill_workers.py` does the same with processes that are killed."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any
+
+import pytest
+from lying import command
+from meshfold.consensus import Lease
+from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
+from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
+from meshfold.mesh import Node
+from meshfold.mesh.consumers.checkpoints.records import TERM_COMMITS, commits_between, next_number
+from meshfold.mesh.consumers.failover import candidacy
+from meshfold.mesh.consumers.failover.journal import CHANGES_MAX
+from meshfold.mesh.consumers.failover.work import Work
+from meshfold.mesh.consumers.pipelines.term import Term
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.elections import GROUP_LEADER, WORK_ROSTER, CandidateReport, GroupName
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING
+from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold.mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
+from meshfold.mesh.protocol.report import REPORT, AskReport
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
+from meshfold.mesh.telemetry import TelemetrySettings
+from meshfold.ops.cli.why import cause_lines, silent_in
+from meshfold.security import Capability
+from node_parts import parts_of
+from storing import eventually, grant, read_all, restart_server, values
+from voting import NAMES
+from waiting import WAIT_S, until
+from working import LEASE_S, collect, worker
+
+NUMBERS = route("hub", "in", "numbers", schema=Schema.int())
+TOTALS = route("line", "out", "totals", schema=Schema.int())
+ORDERS = route("hub", "in", "orders", schema=Schema.of(dict[str, int], name="row"))
+PRICES = route("hub", "in", "prices", schema=ORDERS.schema)
+
+
+def add_up(graph: Graph) -> None:
+    graph.pipe(NUMBERS).scan(lambda total, one: total + one, 0).into(TOTALS)
+
+
+@pytest.mark.parametrize("sent", [False, True])
+async def test_outputs_of_the_last_commit_arrive_once(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, sent: bool
+) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        hub.share(NUMBERS, contract="at_least_once")
+        first = await a.singleton("line/totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+        second = await b.singleton("line/totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+        assert (first.running, second.running) == (("main",), ())
+        term = first.term("main")
+        stuck = asyncio.Event()
+
+        async def hang(outputs: Any) -> None:
+            if outputs:
+                await vars(Term)["_publish"](term, outputs if sent else [])
+                stuck.set()
+                await asyncio.Event().wait()
+
+        monkeypatch.setattr(term, "_publish", hang)
+        totals = collect(hub, TOTALS)
+        cause = hub.graph.publish(NUMBERS, 1)
+        await until(stuck.is_set)
+        hub.graph.publish(NUMBERS, 2)
+        await first.close()
+        await until(lambda: len(totals) >= 2)
+        assert [(one.seq, one.value) for one in totals] == [(1, 1), (2, 3)]
+        assert len({(one.producer, one.incarnation) for one in totals}) == 1
+        assert totals[0].parents == [cause.id]
+        assert term is not None and totals[0].guards == [f"fence {term.lease.token}"] != totals[1].guards
+
+
+async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Lease, "_lose", lambda self: None)
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        hub.share(NUMBERS, contract="at_least_once")
+        first = a.singleton("totals", lease=LEASE_S)(
+            lambda graph: graph.pipe(NUMBERS).flat_map(lambda one: [-1] * 9).into(TOTALS)
+        )
+        term = (await first.ready(WAIT_S)).term("main")
+        assert term is not None
+        await term.commit()
+        await parts_of(a).failover.electorate.resign(term.lease.token)
+        second = b.singleton("totals", lease=LEASE_S)(add_up)
+        totals = collect(hub, TOTALS)
+        await until(lambda: second.running)
+        hub.graph.publish(NUMBERS, 1)
+        await until(lambda: not first.running)
+        hub.graph.publish(NUMBERS, 2)
+        await until(lambda: len(totals) >= 2)
+        assert [one.value for one in totals] == [1, 3]
+
+
+def test_commit_numbers_fit_63_bits_with_the_tokens_of_a_restored_mesh() -> None:
+    assert next_number(0, 1 << 50) < 1 << 63
+
+
+def test_the_commits_of_a_long_term_are_missed_and_stay_below_those_of_the_next_term() -> None:
+    token = 1 << 47
+    before = number = next_number(0, token - 1)
+    for commits in range(1, 3 * TERM_COMMITS):
+        previous = number
+        number = next_number(number, token)
+        assert (commits_between(previous, number), commits_between(number, previous)) == (1, 0)
+        assert 1 <= commits_between(before, number) <= commits
+        marks = commits // CHANGES_MAX
+        assert number < next_number(0, token + marks + 1)
+
+
+@pytest.mark.simulated
+async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        with pytest.raises(GrantDenied, match="state.internal.work.totals.>"):
+            hub.singleton("totals")(add_up)
+        with pytest.raises(GrantDenied):
+            await hub.election("work/totals/main").campaign()
+        work = await a.partitioned("totals", route=NUMBERS, partitions=1)(add_up).ready(WAIT_S)
+        hub.share(NUMBERS, contract="at_least_once")
+        hub.graph.publish(NUMBERS, 1)
+        await until(lambda: work.tasks()[0].counters.get("no_key") == 1)
+        await work.close()
+        with pytest.raises(WiringError, match="spread over 1 partitions"):
+            await a.partitioned("totals", route=NUMBERS, partitions=2)(add_up).ready(WAIT_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mirrored", [False, True])
+async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, mirrored: bool) -> None:
+    left = JoinInput(ORDERS, key=field("article"))
+    right = JoinInput(
+        PRICES, key=field("article"), materialized=not mirrored, mirrored=mirrored, bounded=True
+    )
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        plans = [node.plan_join("bills", left, right, partitions=3) for node in (a, b)]
+        works = [plan.install(value[0]["count"] * value[1]["price"], TOTALS) for plan in plans]
+        prices = hub.share(PRICES, contract="at_least_once")
+        hub.share(ORDERS, contract="at_least_once")
+        hub.graph.publish_many(PRICES, [{"article": at, "price": at} for at in range(10)])
+        await prices.reached("durable", timeout=WAIT_S)
+        await until(lambda: [len(work.running) for work in works] == [2, 2])
+        totals = collect(hub, TOTALS)
+        hub.graph.publish_many(ORDERS, [{"article": 7, "count": 1}] * 30)
+        await until(lambda: len(totals) == 30)
+        await works[0].close()
+        hub.graph.publish_many(ORDERS, [{"article": at, "count": 100} for at in range(10)])
+        await until(lambda: len(totals) >= 40 and plans[1].explain().items == 40)
+        assert sorted(one.value for one in totals) == sorted([7] * 30 + list(range(0, 1000, 100)))
+        told = plans[1].explain()
+        assert told.kind == ("broadcast_mirror" if mirrored else "lookup")
+        assert told.hot_key_frequency == 31 / 40 and told.skew > 2
+
+
+@pytest.mark.slow
+async def test_a_backlog_larger_than_an_inbox_loses_nothing(mesh: LocalMesh) -> None:
+    blobs = route("hub", "in", "blobs", schema=Schema.bytes())
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        shared = hub.share(blobs, contract="at_least_once")
+        hub.graph.publish_many(blobs, [bytes(10_000 + at) for at in range(2000)])
+        await shared.reached("durable", timeout=WAIT_S)
+        declare = a.partitioned("sizes", route=blobs, by=lambda blob: 1, partitions=2, state_bytes=2 << 20)
+        await declare(lambda graph: graph.pipe(blobs).map(len).into(TOTALS)).ready(WAIT_S)
+        sizes = collect(hub, TOTALS)
+        await until(lambda: sizes and sizes[-1].value == 11_999)
+        assert [one.value for one in sizes] == list(range(10_000, 12_000))
+
+
+@pytest.mark.slow
+async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        hub.share(NUMBERS, contract="at_least_once")
+        works = [await node.singleton("totals")(add_up).ready(WAIT_S) for node in (a, b)]
+        totals = collect(hub, TOTALS)
+        hub.graph.publish(NUMBERS, 1)
+        await until(lambda: totals and all(work.tasks()[0].counters.get("read") for work in works))
+        assert mesh.server is not None
+        mesh.server.stop()
+        shutil.rmtree(next(mesh.state_dir.rglob("jetstream")))
+        await until(lambda: not any(work.running for work in works))
+        mesh.restart_server()
+        hub.graph.publish(NUMBERS, 2)
+        await until(lambda: len(totals) >= 2)
+        await next(work for work in works if work.running).close()
+        hub.graph.publish(NUMBERS, 3)
+        await until(lambda: len(totals) >= 3)
+        assert [one.value for one in totals] == [1, 3, 6]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("returns", ["newest", "outdated"])
+async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_silently(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, returns: str
+) -> None:
+    monkeypatch.setattr(candidacy, "REPAIR_S", 0.1)
+    async with mesh.node("hub") as hub:
+        hub.share(NUMBERS, contract="at_least_once")
+        totals = collect(hub, TOTALS)
+        for number, name in enumerate(("outdated", "newest"), 1):
+            async with worker(mesh, name) as node:
+                work = await node.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+                await eventually(partial(is_trimmed, work))
+                hub.graph.publish(NUMBERS, number)
+                await eventually(lambda: len(totals) == hub.graph.flow.published(NUMBERS))
+        assert not any(
+            NUMBERS.address.encode() in one.read_bytes()
+            for one in mesh.state_dir.glob("nodes/newest/durable.db*")
+        )
+        restart_server(mesh)
+        async with worker(mesh, returns) as node:
+            work = node.singleton("totals", lease=LEASE_S)(add_up)
+            hub.graph.publish(NUMBERS, 3)
+            await eventually(lambda: totals[-1].value == 6 and work.tasks()[0].counters.get("read") == 3)
+            lost = "lost_commits" in work.tasks()[0].counters
+        assert (values(totals), lost) == (
+            ([1, 3, 6], False) if returns == "newest" else ([1, 3, 1, 3, 6], True)
+        )
+
+
+def is_trimmed(work: Work) -> bool:
+    term = work.term("main")
+    return term is not None and bool(vars(vars(term)["_trimmer"])["_trimmed_seq"])
+
+
+@pytest.mark.slow
+@pytest.mark.simulated
+async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("operator") as operator:
+        hub.share(NUMBERS, contract="at_least_once")
+        first = await a.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+        totals = collect(hub, TOTALS)
+        hub.graph.publish(NUMBERS, 1)
+        await until(lambda: totals)
+        trimmer = vars(vars(first.term("main"))["_trimmer"])
+        await until(lambda: trimmer["_trimmed_seq"])
+        before = trimmer["_trimmed_seq"]
+        await parts_of(operator).voter_client.ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
+        await until(lambda: trimmer["_trimmed_seq"] > before)
+        await first.close()
+        async with worker(mesh, "b") as b:
+            await b.singleton("totals")(add_up).ready(WAIT_S)
+            hub.graph.publish(NUMBERS, 2)
+            await until(lambda: len(totals) >= 2)
+        assert [one.value for one in totals] == [1, 3]
+
+
+async def test_an_input_that_keeps_only_its_latest_values_is_refused(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        shared = hub.share(NUMBERS, contract="latest")
+        hub.graph.publish(NUMBERS, 1)
+        await shared.reached("durable", timeout=WAIT_S)
+        with pytest.raises(WiringError, match="needs every event"):
+            await a.singleton("totals")(add_up).ready(WAIT_S)
+
+
+@pytest.mark.parametrize("queued", [False, True])
+async def test_a_trace_continues_through_work(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, queued: bool
+) -> None:
+    monkeypatch.setattr(TelemetrySettings, "from_environ", lambda environ: TelemetrySettings(on=True))
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(NUMBERS, contract="at_least_once")
+        totals = collect(hub, TOTALS)
+        cause = hub.graph.publish(NUMBERS, 1)
+        if queued:
+            (await a.queue("totals", NUMBERS, results=TOTALS, lease=LEASE_S).consumer().areceive()).ack(1)
+        else:
+            a.singleton("totals", lease=LEASE_S)(add_up)
+        await until(lambda: totals)
+        spans = [span for node in (hub, a) for span in parts_of(node).records.recorder.kept()]
+        (made,) = [span for span in parts_of(a).records.recorder.kept() if span.event == totals[0].id]
+        assert made.trace == cause.trace and made.parent in {one.span for one in spans}
+        assert cause.time <= made.start <= time.time_ns()
+
+
+@pytest.mark.slow
+@pytest.mark.simulated
+async def test_a_state_that_nobody_has_any_more_is_counted(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(candidacy, "REPAIR_S", 0.1)
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        hub.share(NUMBERS, contract="at_least_once")
+        first, second = [await one.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)]
+        totals = collect(hub, TOTALS)
+        term = first.term("main")
+        hub.graph.publish(NUMBERS, 1)
+        await until(lambda: totals and second.tasks()[0].counters.get("read"))
+        journal = vars(term)["_journal"]
+        assert await parts_of(a).store.routes.log.trim(vars(journal)["_route"], journal.snapshot_seq + 1)
+        await first.close()
+        hub.graph.publish(NUMBERS, 2)
+        await until(lambda: len(totals) == 3 and second.tasks()[0].counters.get("lost_commits"))
+        assert [one.value for one in totals] == [1, 1, 3]
+
+
+@pytest.mark.slow
+@pytest.mark.simulated
+async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh: LocalMesh) -> None:
+    def grow(graph: Graph) -> None:
+        graph.pipe(NUMBERS).scan(lambda data, size: data + bytes(size), b"").map(len).into(TOTALS)
+
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(NUMBERS, contract="at_least_once")
+        work = a.singleton("big", state_bytes=1 << 20)(grow)
+        totals = collect(hub, TOTALS)
+        hub.graph.publish_many(NUMBERS, [600_000, 2_400_000])
+        await until(lambda: work.state == "failed")
+        with pytest.raises(TooLarge):
+            await work.ready()
+        for more in (1, 2):
+            await work.close()
+            work = a.singleton("big", lease=LEASE_S)(grow)
+            hub.graph.publish(NUMBERS, 1)
+            await until(lambda count=more: len(totals) > count + 1)
+        assert [one.value for one in totals] == [600_000, 3_000_000, 3_000_001, 3_000_002]
+
+
+@pytest.mark.slow
+@pytest.mark.simulated
+async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMesh) -> None:
+    voters = {name: three.node(name) for name in NAMES}
+    source = route("line", "in", "numbers", schema=Schema.int())
+    async with AsyncExitStack() as stack:
+        await asyncio.gather(*(stack.enter_async_context(one) for one in voters.values()))
+        a, b = [await stack.enter_async_context(worker(three, name)) for name in ("worker-a", "worker-b")]
+        works = [
+            node.partitioned("totals", route=source, by=value, partitions=3)(
+                lambda graph: graph.pipe(source).window(9, aggregate=sum, partition_by=value).into(TOTALS)
+            )
+            for node in (a, b)
+        ]
+        b.share(source, contract="at_least_once")
+        totals = collect(b, TOTALS)
+        b.graph.publish_many(source, list(range(20)))
+        await until(lambda: len(totals) == 20 and all(work.running for work in works))
+        leader = await parts_of(b).voter_client.ask(GROUP_LEADER, GroupName("control"), WAIT_S)
+        await voters[str(leader.leader)].__aexit__(None, None, None)
+        await works[0].close()
+        b.graph.publish_many(source, list(range(20)))
+        await until(lambda: len(totals) >= 40)
+        assert sorted(one.value for one in totals[20:]) == list(range(0, 40, 2))
+
+
+async def test_one_node_cannot_take_all_places_in_the_roster(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def report(node: Node, work: str, ttl_ms: int = 60_000) -> None:
+        await node.query(WORK_ROSTER, CandidateReport(work, ttl_ms, b""), timeout=WAIT_S)
+
+    monkeypatch.setattr("meshfold.mesh.voter.roster_handlers.WORKS_PER_NODE_MAX", 2)
+    async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
+        for work in ("one", "two", "one"):
+            await report(a, work)
+        await report(b, "three")
+        for work in ("three", "four"):
+            with pytest.raises(QueueFull, match="at most 2 works"):
+                await report(a, work)
+        await report(a, "one", 0)
+        await report(a, "four")
+
+
+@pytest.mark.slow
+async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator, worker(mesh, "b") as b:
+        hub.share(NUMBERS, contract="at_least_once")
+        totals = collect(hub, TOTALS)
+        async with worker(mesh, "a") as a:
+            a.singleton("totals", lease=LEASE_S)(add_up)
+            for count in (1, 2):
+                hub.graph.publish(NUMBERS, count)
+                await eventually(lambda: totals and totals[-1].seq == hub.graph.flow.published(NUMBERS))
+        b.singleton("totals", lease=LEASE_S)(add_up)
+        hub.graph.publish(NUMBERS, 3)
+        await eventually(lambda: len(totals) == 3)
+        assert values(await read_all(mesh, TOTALS, name="early")) == [1, 3, 6]
+        restart_server(mesh)
+        async with worker(mesh, "a") as a:
+            a.singleton("totals", lease=LEASE_S)(add_up)
+            late = collect(a, TOTALS)
+            await eventually(lambda: sorted(values(late)) == [1, 3, 6])
+        # A reader that had them does not need their keys.
+        await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
+        parts = parts_of(b)
+        await eventually(lambda: parts.sealing.keyring.epochs.vector((), parts.me.clock.now_ms())[0])
+        hub.graph.publish(NUMBERS, 4)
+        await eventually(lambda: len(totals) >= 4)
+        assert values(totals) == [1, 3, 6, 10]
+        assert values(await read_all(mesh, TOTALS, name="early")) == [10]
+
+
+@pytest.mark.slow
+async def test_events_on_their_way_to_a_partition_survive_a_wiped_broker(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.consumers.pipelines.term.CHECK_S", 0.2)
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(NUMBERS, contract="at_least_once")
+        with monkeypatch.context() as stuck:
+            stuck.setattr("meshfold.mesh.consumers.pipelines.shuffle._Partition.has_room", lambda self: False)
+            work = a.partitioned("totals", route=NUMBERS, by=value, partitions=1, lease=LEASE_S)(add_up)
+            for number in (1, 2, 3):
+                hub.graph.publish(NUMBERS, number)
+                await eventually(
+                    lambda: work.tasks()[0].counters.get("read") == hub.graph.flow.published(NUMBERS)
+                )
+            restart_server(mesh)
+        totals = collect(hub, TOTALS)
+        hub.graph.publish(NUMBERS, 4)
+        await eventually(lambda: len(totals) >= 4)
+        assert values(totals) == [1, 3, 6, 10]
+
+
+@pytest.mark.slow
+@pytest.mark.simulated
+async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_silent(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    numbers = route("edge", "in", "numbers", schema=Schema.int())
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, worker(mesh, "a") as a:
+        edge.share(numbers, contract="at_least_once")
+        await a.read(numbers).ready(WAIT_S)
+        work = a.singleton("first", lease=WAIT_S)(lambda graph: graph.pipe(numbers).filter(bool).into(TOTALS))
+        totals = collect(hub, TOTALS)
+        tag = parts_of(edge).me.identity.tag
+        # The cause of the output is then retained nowhere.
+        edge.graph.publish_many(numbers, [1] + [0] * 20)
+        await until(lambda: totals and a.read(numbers).counters["delivered"])
+        await eventually(lambda: work.tasks()[0].counters.get("read") == 21)
+        with monkeypatch.context() as cut:
+            cut.setattr(parts_of(edge).connection.transport, "send", lambda *_, **__: None)
+            await until(lambda: all(parts_of(member).trust.directory.silent(tag) for member in (hub, a)))
+            (row,) = (row for row in (await a.query(ROWS, AskRows(ACCOUNTING), node="a")).flow if row.task)
+            assert row.ended and row.unknown_tail > 0
+            assert silent_in(await a.why(totals[0].id)) == {"edge: it fell silent"}
+
+
+@pytest.mark.slow
+async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
+    async def problems() -> str:
+        return str((await command(mesh, "status", "--json")).document["problems"])
+
+    async with mesh.node("hub") as hub:
+        hub.share(NUMBERS, contract="at_least_once")
+        async with worker(mesh, "a") as a:
+            await a.singleton("line/totals", lease=WAIT_S)(add_up).ready(WAIT_S)
+            assert "line/totals" not in await problems()
+        async with asyncio.timeout(2 * WAIT_S):
+            while "no node is known to run line/totals/main" not in (problem := await problems()):
+                pass
+        doctor = await command(mesh, "doctor")
+        assert doctor.code == 1 and "no node is known to run" in doctor.out
+        assert (await command(mesh, *problem.split("`")[-2].split()[1:])).code == 0
+        assert "line/totals" not in await problems()
+
+
+async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(NUMBERS, contract="at_least_once")
+        work = a.singleton("copy", lease=WAIT_S)(lambda graph: graph.pipe(NUMBERS).filter(bool).into(TOTALS))
+        await work.ready(WAIT_S)
+        await until(lambda: parts_of(a).failover.terms())
+        assert (await a.query(REPORT, AskReport(), node="a")).leads == ["work/copy/main"]
+
+
+async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(NUMBERS, contract="at_least_once")
+        a.singleton("totals", lease=LEASE_S)(add_up)
+        totals = collect(hub, TOTALS)
+        hub.graph.publish_many(NUMBERS, [1, 2])
+        await until(lambda: len(totals) == 2)
+        async with mesh.node("operator") as operator:
+            flow = await operator.audit_flow()
+        assert not flow.unexplained and {
+            (row.producer_name, row.reader, row.task, row.delivered) for row in flow.routes
+        } == {("hub", "a", "totals/main", 2), ("a", "hub", None, 2)}
+        catalog = {
+            row.route: row.direction for row in (await hub.query(ROWS, AskRows(("routes",)), node="a")).routes
+        }
+        assert (catalog[NUMBERS.text], catalog[TOTALS.text]) == ("read", "share")
+        latest = (await hub.query(LATEST, AskLatest(TOTALS.text), node="a")).event
+        assert latest is not None and latest.id == totals[1].id
+        assert (
+            await hub.query(GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="totals/main"), node="a")
+        ).rows
+        assert (await a.why(totals[1].id)).causes[0].node == "hub"
+        async with mesh.node("operator") as operator:
+            assert "in task totals/main (now on a)" in next(cause_lines(await operator.why(totals[1].id)))
+        assert [row.work for row in (await a.query(REPORT, AskReport(), node="a")).work] == ["totals"]
+        with pytest.raises(WiringError, match="does not run"):
+            await hub.query(GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="other/main"), node="a")
+        for node, r in ((hub, NUMBERS), (a, TOTALS)):
+            (outbox,) = (await node.report("outboxes")).rows.outboxes
+            assert outbox.route == r.text and 0 < outbox.outbox_bytes < outbox.outbox_limit_bytes
+
+
+@pytest.mark.slow
+async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revoked(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def full(*args: object) -> None:
+        raise StoreUnavailable("the disk is full", path="", because="full")
+
+    mesh.grant("a", Capability(Action.OWN, "state.internal.work.>"))
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator, worker(mesh, "b") as b:
+        owning = await grant(mesh, operator, "a", Action.OWN, TOTALS)
+        async with mesh.node("a") as a:
+            hub.share(NUMBERS, contract="at_least_once")
+            first, second = [
+                await one.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)
+            ]
+            monkeypatch.setattr(parts_of(a).store.routes.committer.store, "write", full)
+            totals = collect(hub, TOTALS)
+            hub.graph.publish(NUMBERS, 1)
+            await eventually(lambda: totals and "disk is full" in str(parts_of(a).records.problems.lines()))
+            await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
+            hub.graph.publish(NUMBERS, 2)
+            await eventually(lambda: second.running and not first.running)
+            hub.graph.publish(NUMBERS, 3)
+            await eventually(lambda: totals[-1].value == 6)
+            assert values(totals) == [1, 3, 6]
