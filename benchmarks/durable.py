@@ -32,7 +32,7 @@ from benchmarks.takeover import TAKEOVER_FIGURES
 
 __all__ = ("DURABLE_FIGURES", "durable_cases")
 
-RECORDS: Final = route("edge", "bench", "stored", schema=Schema.bytes())
+RECORDS: Final = route("edge", "bench", "stored", schema=Schema.bytes(), keep="7d")
 RECORD_BYTES: Final = 128
 WAIT_S: Final = 120.0
 #: Records of one `publish_many`, and such calls that may wait for the broker.
@@ -75,7 +75,7 @@ async def _producer(sync_interval: str = SYNC_INTERVAL) -> AsyncGenerator[tuple[
         LocalMesh(Path(folder), sync_interval=sync_interval) as mesh,
     ):
         async with _voter(mesh), mesh.node("edge") as edge:
-            yield mesh, edge, await edge.share(RECORDS, contract="at_least_once").ready(WAIT_S)
+            yield mesh, edge, await edge.share(RECORDS).ready(WAIT_S)
 
 
 @contextlib.asynccontextmanager
@@ -137,11 +137,11 @@ async def _publish_singly(items: int, sync_interval: str = SYNC_INTERVAL) -> flo
 
 
 async def _consume(items: int, live: int = 0) -> float:
-    """A named reader from its start until its graph has all events, while `live` more are published in each pause."""
+    """A reader from its start until its graph has all events, while `live` more are published in each pause."""
     async with _producer() as (mesh, edge, shared), mesh.node("reader") as reader:
         await _fill(edge, shared, items)
         begin = perf_counter()
-        bridge = reader.read(RECORDS, name="bench")
+        bridge = reader.read(RECORDS)
         async with asyncio.timeout(WAIT_S):
             while not (bridge.counters["caught_up"] and bridge.counters["delivered"] >= items):
                 if live:

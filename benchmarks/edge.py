@@ -12,7 +12,7 @@ from meshfold.mesh.node import Node
 __all__ = ("main", "records")
 
 #: What is sent: JSON of telemetry as bytes, alike from record to record as telemetry is.
-records = route("edge", "bench", "record", schema=Schema.bytes("telemetry JSON", compress="safe"))
+records = route("edge", "bench", "record", schema=Schema.bytes("telemetry JSON"), compress=True)
 READY_S = 60.0
 SLICE = 4096
 #: At most so many events wait in the bridge: beyond its capacity an at-most-once route gives up the oldest.

@@ -39,7 +39,7 @@ SECTION_BYTES: Final = 64 * 1024
 HOUR_MS: Final = 3_600_000
 GRANTEES: Final = 1_000
 READING: Final = Action.META_READ | Action.PAYLOAD_OPEN
-RECORDS = route("edge", "bench", "record", schema=Schema.bytes("telemetry JSON", compress="safe"))
+RECORDS = route("edge", "bench", "record", schema=Schema.bytes("telemetry JSON"), compress=True)
 
 
 @dataclass

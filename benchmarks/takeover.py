@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
 __all__ = ("TAKEOVER_FIGURES", "takeover")
 
-READINGS: Final = route("hub", "bench", "readings", schema=Schema.float())
-MEANS: Final = route("line", "bench", "means", schema=Schema.float())
+READINGS: Final = route("hub", "bench", "readings", schema=Schema.float(), keep="7d")
+MEANS: Final = route("line", "bench", "means", schema=Schema.float(), keep="7d")
 KEYS: Final = [str(number) for number in range(1000)]
 WAIT_S: Final = 60.0
 
@@ -104,7 +104,7 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
     ):
         servers = stack.enter_context(clustered(mesh)) if cluster else {}
         hub = stack.enter_context(mesh.node("hub"))
-        hub.share(READINGS, contract="at_least_once")
+        hub.share(READINGS)
         hub.read(MEANS, since="first")
         works: dict[Node, Work] = {}
         for name in ("a", "b"):

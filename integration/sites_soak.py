@@ -37,7 +37,7 @@ from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.transport.broker.server import find_server, guarded
 from meshfold.mesh.transport.connect import connect_within
 
-COUNTS = route("edge", "line", "counts", schema=Schema.int())
+COUNTS = route("edge", "line", "counts", schema=Schema.int(), keep="7d")
 RELAY_HOST = "10.78.100.1"
 RELAY = f"nats://{RELAY_HOST}:4222"
 DELAY_S = 0.04
@@ -109,7 +109,7 @@ async def run_site(args: argparse.Namespace) -> None:
         reader.graph.observe(COUNTS.at_site("*"), note)
         reader.read(COUNTS.at_site("*"))
         stack.callback(tasks.create_task(end.run_links()).cancel)
-        await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        await edge.share(COUNTS).ready(WAIT_S)
         await meet(args, "ready")
         await publish(args, edge)
         total = args.rate * args.seconds

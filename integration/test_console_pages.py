@@ -129,10 +129,10 @@ async def test_values_are_live_and_never_markup_and_a_grant_can_be_revoked(page:
 
 
 async def test_the_health_page_lists_a_queue_with_its_jobs(page: Page, plant: Plant) -> None:
-    jobs = route("packer", "in", "boxes", schema=Schema.int())
+    jobs = route("packer", "in", "boxes", schema=Schema.int(), keep="7d")
     plant.mesh.grant("packer", Capability(Action.OWN, "state.internal.work.packing.>"))
     async with plant.mesh.node("packer") as packer:
-        packer.share(jobs, contract="at_least_once")
+        packer.share(jobs)
         packer.graph.publish_many(jobs, [1, 2, 3])
         packer.queue("packing", jobs, lease=30.0)
         await visit(page, f"{page.url.partition('#')[0]}#/health/")

@@ -34,8 +34,8 @@ STORE_ONE = """
 from meshfold.core import Schema, route
 
 async def app(node, stop):
-    counts = route("writer", "line", "counts", schema=Schema.int())
-    shared = node.share(counts, contract="at_least_once", keep_bytes=1 << 20)
+    counts = route("writer", "line", "counts", schema=Schema.int(), keep="7d")
+    shared = node.share(counts.with_options(keep_bytes=1 << 20))
     node.graph.publish(counts, 1)
     await shared.reached("durable", 90)
     stop.set()

@@ -39,19 +39,18 @@ from pathlib import Path
 
 import meshfold as mf
 
-TIMES = mf.Route.parse("sensor/clock/time", schema=mf.Schema.float())
+TIMES = mf.route("sensor/clock/time", float, keep="7d")
 
 
 async def sensor(node, stop):
-    node.share(TIMES, contract="at_least_once")
+    node.share(TIMES)
     while not stop.is_set():
         node.graph.publish(TIMES, time.time())
         await asyncio.sleep(0.5)
 
 
 async def historian(node, stop):
-    node.graph.observe(TIMES, lambda event: Path("newest").write_text(str(event.value)))
-    node.read(TIMES, name="history")
+    node.on(TIMES, name="history")(lambda now: Path("newest").write_text(str(now)))
     await stop.wait()
 """
 #: The conditions of the chart's alerts on gauges: by metric, whether a sample would fire one at a time.

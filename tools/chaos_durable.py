@@ -30,8 +30,8 @@ from meshfold.security import Capability
 if TYPE_CHECKING:
     from chaos import Faults
 
-NUMBERS: Final = route("plant", "chaos", "numbers", schema=Schema.int())
-COUNTED: Final = route("relay", "chaos", "counted", schema=Schema.int())
+NUMBERS: Final = route("plant", "chaos", "numbers", schema=Schema.int(), keep="7d")
+COUNTED: Final = route("relay", "chaos", "counted", schema=Schema.int(), keep="7d")
 #: A number has the run of the source above these bits. The relay puts its count above the number.
 RUN_SHIFT: Final = 24
 COUNT_SHIFT: Final = 36
@@ -56,7 +56,7 @@ def _is_storing() -> bool:
 async def _share(node: Node) -> Bridge:
     while True:
         with contextlib.suppress(MeshfoldError):
-            return node.share(NUMBERS, contract="at_least_once")
+            return node.share(NUMBERS)
         await asyncio.sleep(0.1)
 
 
@@ -85,9 +85,7 @@ def _count(last: int, number: int) -> int:
 
 async def relay(node: Node, stop: asyncio.Event) -> None:
     """Pass each number on, with the count of all numbers so far."""
-    node.share(COUNTED, contract="effectively_once")
-    node.graph.pipe(NUMBERS).scan(_count, 0).into(COUNTED)
-    node.read(NUMBERS, contract="effectively_once", name="relay")
+    node.pipe(NUMBERS).scan(_count, 0).into(COUNTED)
     await stop.wait()
 
 

@@ -31,14 +31,14 @@ from meshfold.security import Capability
 
 __all__ = ("main", "run")
 
-ORDERS: Final = route("hub", "in", "orders", schema=Schema.of(dict[str, int], name="row"))
-PRICES: Final = route("hub", "in", "prices", schema=ORDERS.schema)
-CLOCK: Final = route("hub", "in", "clock", schema=Schema.int())
-JOBS: Final = route("hub", "in", "jobs", schema=Schema.int())
+ORDERS: Final = route("hub", "in", "orders", schema=Schema.of(dict[str, int], name="row"), keep="7d")
+PRICES: Final = route("hub", "in", "prices", schema=ORDERS.schema, keep="7d")
+CLOCK: Final = route("hub", "in", "clock", schema=Schema.int(), keep="7d")
+JOBS: Final = route("hub", "in", "jobs", schema=Schema.int(), keep="7d")
 TOTALS, BILLS, DONE = (
-    route("line", "out", name, schema=Schema.int()) for name in ("totals", "bills", "done")
+    route("line", "out", name, schema=Schema.int(), keep="7d") for name in ("totals", "bills", "done")
 )
-MEANS: Final = route("line", "out", "means", schema=Schema.float())
+MEANS: Final = route("line", "out", "means", schema=Schema.float(), keep="7d")
 #: The workers, with the number of their consumers.
 WORKERS: Final = {"a": 4, "b": 3, "c": 3}
 LEASE_S: Final = 1.0
@@ -140,7 +140,7 @@ class Comparison:
         inputs, outputs = (
             ((ORDERS, PRICES, CLOCK), (TOTALS, MEANS, BILLS)) if mode == "work" else ((JOBS,), (DONE,))
         )
-        self._bridges = {r.address: hub.share(r, contract="at_least_once") for r in inputs}
+        self._bridges = {r.address: hub.share(r) for r in inputs}
         add_up(self._alone)
         by_article(self._alone)
         self._alone.connect(JOBS, DONE)

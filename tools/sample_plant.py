@@ -69,7 +69,7 @@ parts = route("press-1/line/parts", Part, keep="7d")
 celsius = route("kiln-7", "thermal", "celsius", schema=Schema.float("Celsius"))
 load = route("press-1", "hydraulics", "load", schema=Schema.float("kN"))
 wind = route("weather", "roof", "wind", schema=Schema.float(), secrecy="none")
-rain = route("weather", "roof", "rain", schema=Schema.float("mm"))
+rain = route("weather", "roof", "rain", schema=Schema.float("mm"), keep="7d")
 means = route("monitor", "thermal", "mean", schema=Schema.float("Celsius"))
 alarm = route("panel", "thermal", "too-hot", schema=Schema.bool())
 EARLIER_PARTS = 600
@@ -158,7 +158,7 @@ def wire(nodes: dict[str, Node]) -> None:
     for shared in (celsius, load, wind, means, alarm):
         nodes[shared.addr.owner].share(shared)
         nodes[shared.addr.owner].graph.flow.retain(shared, history=10_000)
-    nodes["weather"].share(rain, contract="at_least_once", keep_bytes=2**24)
+    nodes["weather"].share(rain.with_options(keep_bytes=2**24))
     for name, routes in READS.items():
         for wired in routes:
             nodes[name].read(wired)

@@ -1,4 +1,4 @@
-"""A named reader and a singleton catch up on events that were stored one at a time, as those of a slow sensor are.
+"""A handler and a singleton catch up on events that were stored one at a time, as those of a slow sensor are.
 
 The singleton has a window of ten values for each key. It was stopped while they were stored, and its start is measured apart.
 The peer is an ordered consumer of nats-py.
@@ -39,15 +39,18 @@ class Sensor(Member):
 
 
 class Reader(Member):
-    """Reads them, with a name or as a singleton."""
+    """Reads them, in a handler or as a singleton."""
 
     async def read(self, events: int) -> None:
         """Continue where the last call has stopped."""
         values: list[float] = []
-        with self.node.graph.observe(READINGS, lambda event: values.append(event.value)):
-            reading = self.node.read(READINGS, name="historian")
-            await until(lambda: len(values) >= events)
-            await reading.close()
+
+        @self.node.on(READINGS, batch=1024)
+        async def historian(batch: list[float]) -> None:
+            values.extend(batch)
+
+        await until(lambda: len(values) >= events)
+        await historian.close()
 
     async def work(self, events: int) -> None:
         """Run until so many events were read in all runs."""

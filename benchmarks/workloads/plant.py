@@ -21,7 +21,7 @@ __all__ = ("measure",)
 Way: TypeAlias = Literal["live", "durable", "routes"]
 
 HERTZ: Final = 200
-#: The peer acknowledges after so many messages: ten times a second, as a named reader saves its position.
+#: The peer acknowledges after so many messages: ten times a second, as a handler saves its offset.
 ACKNOWLEDGED: Final = 600
 _SAMPLE: Final = struct.Struct("<qd")
 
@@ -62,10 +62,17 @@ class Ours(Tags, Member):
 
     async def read(self, way: Way) -> None:
         routes = self._routes(way).values()
+        if way == "durable":
+
+            async def historian(batch: list[float]) -> None:
+                self.values.extend(batch)
+
+            for route in routes:
+                await self.node.on(route, batch=1024)(historian).ready(WAIT_S)
+            return
         for route in routes:
             self.node.graph.observe(route, lambda event: self.values.append(event.value))
-        name = "historian" if way == "durable" else None
-        for bridge in [self.node.read(route, name=name) for route in routes]:
+        for bridge in [self.node.read(route) for route in routes]:
             await bridge.ready(WAIT_S)
 
     async def run(self, seconds: float) -> None:

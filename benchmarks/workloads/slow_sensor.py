@@ -38,11 +38,14 @@ class Sensor(Member):
 
 
 class Historian(Member):
-    """Reads with a name."""
+    """Handles the events."""
 
     async def read(self, sensor: str) -> None:
-        self.node.graph.observe(_route(sensor), lambda event: None)
-        await self.node.read(_route(sensor), name="historian").ready(WAIT_S)
+        @self.node.on(_route(sensor))
+        async def historian(value: object) -> None:
+            pass
+
+        await historian.ready(WAIT_S)
 
 
 def measure(*, quick: bool) -> list[Comparison]:

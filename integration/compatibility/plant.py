@@ -37,7 +37,7 @@ class Weight:
 
 
 weights = mf.route("sensor/scale/weights", Weight, keep="forever")
-limits = mf.route("sensor/scale/limits", float, contract="latest")
+limits = mf.route("sensor/scale/limits", float, latest=True)
 jobs = mf.route("sensor/scale/labels", str, keep="forever")
 live = mf.route("sensor/scale/live", Weight)
 totals = mf.route("line/scale/totals", float, keep="forever")

@@ -17,8 +17,8 @@ from msgspec import structs
 
 pytest_plugins = ("pytester",)
 
-COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int())
-HALVES = mf.route("sensor", "line", "half", schema=mf.Schema.int())
+COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int(), keep="7d")
+HALVES = mf.route("sensor", "line", "half", schema=mf.Schema.int(), keep="7d")
 
 
 def broken(*arguments: object) -> int:
@@ -45,7 +45,7 @@ BREAKS: dict[str, Callable[[mf.Node], object]] = {
 @pytest.mark.parametrize("what", BREAKS)
 def test_an_error_that_nobody_handles_fails_the_test(what: str) -> None:
     async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.share(COUNTS, contract="at_least_once")
+        node.share(COUNTS)
         BREAKS[what](node)
         node.graph.publish(COUNTS, 1)
 
@@ -148,8 +148,8 @@ def test_the_same_seed_gives_the_same_run() -> None:
         sensor, panel = await mesh.start("sensor", "panel")
         events = list[object]()
         panel.graph.observe(COUNTS, lambda event: events.append((event.id, event.time)))
-        sensor.share(COUNTS, contract="at_least_once")
-        bridge = panel.read(COUNTS, name="table")
+        sensor.share(COUNTS)
+        bridge = panel.read(COUNTS)
         with mesh.cut(sensor):
             sensor.graph.publish(COUNTS, 1)
             await mesh.advance(20)

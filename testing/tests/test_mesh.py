@@ -13,22 +13,25 @@ import pytest
 from meshfold.core.errors import ConfigError, GrantDenied, WiringError
 from meshfold.testing import CommandFailed, SimulatedMesh
 
-COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int())
+COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int(), keep="forever")
 DAY_S = 86_400
 
 
 async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:
-    node.share(COUNTS, contract="at_least_once", keep="forever")
+    node.share(COUNTS)
 
 
-async def reader(mesh: SimulatedMesh, site: str | None = None, **options: str) -> list[int]:
-    """Start the node `reader`, and return the values that it gets."""
+async def reader(mesh: SimulatedMesh, site: str | None = None, name: str | None = None) -> list[int]:
+    """Start the node `reader`, and return the values that it gets. With a name, a handler gets them."""
     values = list[int]()
 
     async def reader_app(node: mf.Node, stop: asyncio.Event) -> None:
         counts = COUNTS if site is None else COUNTS.at_site(site)
-        node.graph.observe(counts, lambda event: values.append(event.value))
-        node.read(counts, **options)  # type: ignore[arg-type]
+        if name is None:
+            node.graph.observe(counts, lambda event: values.append(event.value))
+            node.read(counts)
+        else:
+            node.on(counts, name=name)(values.append)
 
     await mesh.start(reader_app)
     return values

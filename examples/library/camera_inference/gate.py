@@ -7,8 +7,8 @@ from meshfold.core import LazyPayloadSource
 from meshfold.core.actors import Effects
 from meshfold.library import Image, Motion
 
-frames = mf.route("gate/camera/frames", Image)
-models = mf.route("gate/camera/model", bytes)
+frames = mf.route("gate/camera/frames", Image, keep="7d")
+models = mf.route("gate/camera/model", bytes, latest=True)
 
 
 class Announce(mf.Actor):

@@ -32,7 +32,7 @@ def main(source: str, folder: Path) -> None:
         send_model(gate, office, folder / "resnet18.onnx")
         inside.drain(120)
 
-        gate.share(frames, contract="at_least_once")
+        gate.share(frames)
         announced = office.graph.stream(frames)
         office.read(frames, since="first")
         outside.start()

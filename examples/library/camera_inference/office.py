@@ -36,8 +36,8 @@ def classifier(node: mf.Node, clips: Path) -> mf.Network:
 
 def send_model(gate: mf.Node, office: mf.Node, file: Path) -> None:
     write_model(file)
-    gate.share(models, contract="latest")
+    gate.share(models)
     arrived = office.graph.stream(models)
-    office.read(models, contract="latest")
+    office.read(models)
     gate.graph.payloads.publish_file(models, file)
     next(arrived.blocking(timeout=60))

@@ -4,7 +4,7 @@ import asyncio
 
 import meshfold as mf
 
-setpoints = mf.route("kilns/thermal/setpoint", float, contract="latest")
+setpoints = mf.route("kilns/thermal/setpoint", float, latest=True)
 
 
 async def change(values: dict[str, float]) -> None:

@@ -38,7 +38,7 @@ async def filled(mesh: SimulatedMesh, total: Callable[..., Any], **options: Any)
         total(graph.pipe(NUMBERS)).filter(value > 0).into(RESULTS)
 
     plant = await Plant.start(mesh)
-    await plant.source.share(NUMBERS, contract="at_least_once").ready()
+    await plant.source.share(NUMBERS).ready()
     plant.source.graph.publish_many(NUMBERS, [0] * KEYS, keys=[f"meter {n}" for n in range(KEYS)])
     await plant.workers(singleton(build, **options), singleton(build, **options))
     await mesh.advance(15)

@@ -49,7 +49,7 @@ def test_an_actor_in_a_thread_is_refused() -> None:
 
 async def test_the_state_of_an_actor_fails_over(simulated_mesh: SimulatedMesh) -> None:
     plant = await Plant.start(simulated_mesh)
-    await plant.source.share(NUMBERS, contract="at_least_once").ready()
+    await plant.source.share(NUMBERS).ready()
     await plant.workers(singleton(build), singleton(build))
     plant.source.graph.publish_many(NUMBERS, [1, 2])
     await plant.has([2, 6])

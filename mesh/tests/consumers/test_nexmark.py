@@ -63,7 +63,7 @@ def declare_in_partitions(node: Node, query: Query, partitions: int) -> None:
         declare(query.install)
         return
     # The leaders among all auctions need a second key: the window.
-    shares: Route[Leaders] = route("plant", "nexmark", "shares", schema=query.output.schema)
+    shares: Route[Leaders] = route("plant", "nexmark", "shares", schema=query.output.schema, keep="7d")
     declare(lambda graph: query.pipeline(graph).into(shares))
     node.singleton("leaders")(
         lambda graph: graph.pipe(shares).scan(leaders_of_both, Leaders()).into(query.output)
@@ -100,7 +100,7 @@ async def test_as_work_under_kills(
         plant.source.graph.observe(query.output, events[query.number].append)
         plant.source.read(query.output, since="first")
     for source in INPUTS.values():
-        await plant.source.share(source, contract="at_least_once").ready()
+        await plant.source.share(source).ready()
     await plant.workers(*[partial(declare_all, partitions)] * 2)
 
     share = len(records) // (kills + 1) + 1

@@ -20,9 +20,9 @@ from node_parts import parts_of
 from waiting import WAIT_S, until
 from working import LEASE_S, collect, worker
 
-JOBS = route("hub", "in", "jobs", schema=Schema.int())
-DONE = route("line", "out", "done", schema=Schema.int())
-POISON = route("line", "out", "poison", schema=Schema.int())
+JOBS = route("hub", "in", "jobs", schema=Schema.int(), keep="7d")
+DONE = route("line", "out", "done", schema=Schema.int(), keep="7d")
+POISON = route("line", "out", "poison", schema=Schema.int(), keep="7d")
 
 
 @pytest.fixture(autouse=True)
@@ -36,7 +36,7 @@ async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> No
     rules = MailboxDescriptor(4, "mpmc_unique", lease=600.0)
     mesh.grant("hub", Capability(Action.WRITE_REQUEST, "state.internal.work.squares.>"))
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        hub.share(JOBS, contract="at_least_once")
+        hub.share(JOBS)
         hub.graph.publish_many(JOBS, list(range(20)))
         first = a.queue("squares", JOBS, rules, results=DONE, lease=LEASE_S)
         async with hub.queue("squares", JOBS, results=DONE, host=False).consumer() as consumer:
@@ -58,7 +58,7 @@ async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> No
 
 async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        shared = hub.share(JOBS, contract="at_least_once")
+        shared = hub.share(JOBS)
         for number, qos in enumerate((0, 5)):
             hub.graph.publish(JOBS, number, qos=qos)
         await shared.reached("durable", WAIT_S)
@@ -79,7 +79,7 @@ async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh:
 
 async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(JOBS, contract="at_least_once")
+        hub.share(JOBS)
         event = hub.graph.publish(JOBS, 1)
         rules = MailboxDescriptor(8, "mpmc_unique", retry=Retry(1, backoff=0))
         queue = a.queue("orders", JOBS, rules, poison=POISON, groups=["print", "bill"], lease=LEASE_S)
@@ -101,7 +101,7 @@ async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
 
 async def test_the_result_of_an_expired_lease_is_dropped(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(JOBS, contract="at_least_once")
+        hub.share(JOBS)
         hub.graph.publish(JOBS, 1)
         queue = a.queue("slow", JOBS, MailboxDescriptor(retry=Retry(999, backoff=0)), results=DONE)
         consumer = queue.consumer(job_timeout=0.2)
@@ -114,12 +114,18 @@ async def test_the_result_of_an_expired_lease_is_dropped(mesh: LocalMesh) -> Non
 
 
 async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> None:
-    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+    mesh.grant("outsider", Capability(Action.META_READ | Action.PAYLOAD_OPEN, ">"))
+    async with (
+        mesh.node("hub"),
+        worker(mesh, "a") as a,
+        worker(mesh, "b") as b,
+        mesh.node("outsider") as outsider,
+    ):
         with pytest.raises(WiringError, match="no group"):
             await a.queue("jobs", JOBS).consumer("unknown").areceive()
         with pytest.raises(SchemaMismatch):
             await b.queue("jobs", JOBS, results=DONE, host=False).consumer().areceive()
-        host = parts_of(hub).failover.queues.host_of("jobs")
+        host = parts_of(outsider).failover.queues.host_of("jobs")
         with pytest.raises(GrantDenied):
             await host.ask(QUEUE_LEASE, LeaseQuery("jobs", "consumers", "thief", 1, b""), WAIT_S)
         with pytest.raises(GrantDenied):
@@ -142,7 +148,7 @@ async def meshfold_queue(*args: str, code: int = 0) -> str:
 @pytest.mark.slow
 async def test_the_commands_list_show_and_redrive(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(JOBS, contract="at_least_once")
+        hub.share(JOBS)
         hub.graph.publish(JOBS, 1)
         job = await a.queue("line/jobs", JOBS, lease=LEASE_S).consumer().areceive()
         await job.nack(retryable=False, reason="no paper")
@@ -159,9 +165,9 @@ async def test_the_commands_list_show_and_redrive(mesh: LocalMesh) -> None:
 
 @pytest.mark.slow
 async def test_a_worker_opens_a_lazy_job_at_its_producer(mesh: LocalMesh) -> None:
-    scans = route("hub", "in", "scans", schema=Schema.bytes())
+    scans = route("hub", "in", "scans", schema=Schema.bytes(), keep="7d")
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(scans, contract="at_least_once")
+        hub.share(scans)
         hub.graph.payloads.publish(scans, LazyPayloadSource(lambda: bytes(1_000_000)))
         job = await a.queue("scans", scans).consumer().areceive()
         assert (await a.graph.payloads.aopen(job.event)).data == bytes(1_000_000)
@@ -178,7 +184,7 @@ async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -
         mesh.node("link-late") as late,
         mesh.node("outsider") as blind,
     ):
-        hub.share(JOBS, contract="at_least_once")
+        hub.share(JOBS)
         hub.graph.publish(JOBS, 1)
         job = await a.queue("jobs", JOBS, lease=LEASE_S).consumer().areceive()
         await job.nack(retryable=False, reason="secret")

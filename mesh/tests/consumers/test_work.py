@@ -32,15 +32,15 @@ from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.ops.cli.why import cause_lines, silent_in
 from meshfold.security import Capability
 from node_parts import parts_of
-from storing import eventually, grant, read_all, restart_server, values
+from storing import consume_all, eventually, grant, restart_server, values
 from voting import NAMES
 from waiting import WAIT_S, until
 from working import LEASE_S, collect, worker
 
-NUMBERS = route("hub", "in", "numbers", schema=Schema.int())
-TOTALS = route("line", "out", "totals", schema=Schema.int())
-ORDERS = route("hub", "in", "orders", schema=Schema.of(dict[str, int], name="row"))
-PRICES = route("hub", "in", "prices", schema=ORDERS.schema)
+NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), keep="7d")
+TOTALS = route("line", "out", "totals", schema=Schema.int(), keep="7d")
+ORDERS = route("hub", "in", "orders", schema=Schema.of(dict[str, int], name="row"), keep="7d")
+PRICES = route("hub", "in", "prices", schema=ORDERS.schema, keep="7d")
 
 
 def add_up(graph: Graph) -> None:
@@ -52,7 +52,7 @@ async def test_outputs_of_the_last_commit_arrive_once(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, sent: bool
 ) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         first = await a.singleton("line/totals", lease=LEASE_S)(add_up).ready(WAIT_S)
         second = await b.singleton("line/totals", lease=LEASE_S)(add_up).ready(WAIT_S)
         assert (first.running, second.running) == (("main",), ())
@@ -83,7 +83,7 @@ async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
 ) -> None:
     monkeypatch.setattr(Lease, "_lose", lambda self: None)
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         first = a.singleton("totals", lease=LEASE_S)(
             lambda graph: graph.pipe(NUMBERS).flat_map(lambda one: [-1] * 9).into(TOTALS)
         )
@@ -119,13 +119,14 @@ def test_the_commits_of_a_long_term_are_missed_and_stay_below_those_of_the_next_
 
 @pytest.mark.simulated
 async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> None:
-    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+    mesh.grant("outsider", Capability(Action.LEAD | Action.META_READ | Action.PAYLOAD_OPEN, ">"))
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("outsider") as outsider:
         with pytest.raises(GrantDenied, match="state.internal.work.totals.>"):
-            hub.singleton("totals")(add_up)
+            outsider.singleton("totals")(add_up)
         with pytest.raises(GrantDenied):
-            await hub.election("work/totals/main").campaign()
+            await outsider.election("work/totals/main").campaign()
         work = await a.partitioned("totals", route=NUMBERS, partitions=1)(add_up).ready(WAIT_S)
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: work.tasks()[0].counters.get("no_key") == 1)
         await work.close()
@@ -143,8 +144,8 @@ async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, 
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         plans = [node.plan_join("bills", left, right, partitions=3) for node in (a, b)]
         works = [plan.install(value[0]["count"] * value[1]["price"], TOTALS) for plan in plans]
-        prices = hub.share(PRICES, contract="at_least_once")
-        hub.share(ORDERS, contract="at_least_once")
+        prices = hub.share(PRICES)
+        hub.share(ORDERS)
         hub.graph.publish_many(PRICES, [{"article": at, "price": at} for at in range(10)])
         await prices.reached("durable", timeout=WAIT_S)
         await until(lambda: [len(work.running) for work in works] == [2, 2])
@@ -162,9 +163,9 @@ async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, 
 
 @pytest.mark.slow
 async def test_a_backlog_larger_than_an_inbox_loses_nothing(mesh: LocalMesh) -> None:
-    blobs = route("hub", "in", "blobs", schema=Schema.bytes())
+    blobs = route("hub", "in", "blobs", schema=Schema.bytes(), keep="7d")
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        shared = hub.share(blobs, contract="at_least_once")
+        shared = hub.share(blobs)
         hub.graph.publish_many(blobs, [bytes(10_000 + at) for at in range(2000)])
         await shared.reached("durable", timeout=WAIT_S)
         declare = a.partitioned("sizes", route=blobs, by=lambda blob: 1, partitions=2, state_bytes=2 << 20)
@@ -177,7 +178,7 @@ async def test_a_backlog_larger_than_an_inbox_loses_nothing(mesh: LocalMesh) -> 
 @pytest.mark.slow
 async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         works = [await node.singleton("totals")(add_up).ready(WAIT_S) for node in (a, b)]
         totals = collect(hub, TOTALS)
         hub.graph.publish(NUMBERS, 1)
@@ -202,7 +203,7 @@ async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_si
 ) -> None:
     monkeypatch.setattr(candidacy, "REPAIR_S", 0.1)
     async with mesh.node("hub") as hub:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         totals = collect(hub, TOTALS)
         for number, name in enumerate(("outdated", "newest"), 1):
             async with worker(mesh, name) as node:
@@ -234,7 +235,7 @@ def is_trimmed(work: Work) -> bool:
 @pytest.mark.simulated
 async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("operator") as operator:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         first = await a.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S)
         totals = collect(hub, TOTALS)
         hub.graph.publish(NUMBERS, 1)
@@ -254,7 +255,7 @@ async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMes
 
 async def test_an_input_that_keeps_only_its_latest_values_is_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        shared = hub.share(NUMBERS, contract="latest")
+        shared = hub.share(NUMBERS.with_options(keep=None, latest=True))
         hub.graph.publish(NUMBERS, 1)
         await shared.reached("durable", timeout=WAIT_S)
         with pytest.raises(WiringError, match="needs every event"):
@@ -267,7 +268,7 @@ async def test_a_trace_continues_through_work(
 ) -> None:
     monkeypatch.setattr(TelemetrySettings, "from_environ", lambda environ: TelemetrySettings(on=True))
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         totals = collect(hub, TOTALS)
         cause = hub.graph.publish(NUMBERS, 1)
         if queued:
@@ -288,7 +289,7 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
 ) -> None:
     monkeypatch.setattr(candidacy, "REPAIR_S", 0.1)
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         first, second = [await one.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)]
         totals = collect(hub, TOTALS)
         term = first.term("main")
@@ -309,7 +310,7 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
         graph.pipe(NUMBERS).scan(lambda data, size: data + bytes(size), b"").map(len).into(TOTALS)
 
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         work = a.singleton("big", state_bytes=1 << 20)(grow)
         totals = collect(hub, TOTALS)
         hub.graph.publish_many(NUMBERS, [600_000, 2_400_000])
@@ -328,7 +329,7 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
 @pytest.mark.simulated
 async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMesh) -> None:
     voters = {name: three.node(name) for name in NAMES}
-    source = route("line", "in", "numbers", schema=Schema.int())
+    source = route("line", "in", "numbers", schema=Schema.int(), keep="7d")
     async with AsyncExitStack() as stack:
         await asyncio.gather(*(stack.enter_async_context(one) for one in voters.values()))
         a, b = [await stack.enter_async_context(worker(three, name)) for name in ("worker-a", "worker-b")]
@@ -338,7 +339,7 @@ async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMe
             )
             for node in (a, b)
         ]
-        b.share(source, contract="at_least_once")
+        b.share(source)
         totals = collect(b, TOTALS)
         b.graph.publish_many(source, list(range(20)))
         await until(lambda: len(totals) == 20 and all(work.running for work in works))
@@ -371,7 +372,7 @@ async def test_one_node_cannot_take_all_places_in_the_roster(
 @pytest.mark.slow
 async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator, worker(mesh, "b") as b:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         totals = collect(hub, TOTALS)
         async with worker(mesh, "a") as a:
             a.singleton("totals", lease=LEASE_S)(add_up)
@@ -381,7 +382,7 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
         b.singleton("totals", lease=LEASE_S)(add_up)
         hub.graph.publish(NUMBERS, 3)
         await eventually(lambda: len(totals) == 3)
-        assert values(await read_all(mesh, TOTALS, name="early")) == [1, 3, 6]
+        assert values(await consume_all(mesh, TOTALS, name="early")) == [1, 3, 6]
         restart_server(mesh)
         async with worker(mesh, "a") as a:
             a.singleton("totals", lease=LEASE_S)(add_up)
@@ -394,7 +395,7 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
         hub.graph.publish(NUMBERS, 4)
         await eventually(lambda: len(totals) >= 4)
         assert values(totals) == [1, 3, 6, 10]
-        assert values(await read_all(mesh, TOTALS, name="early")) == [10]
+        assert values(await consume_all(mesh, TOTALS, name="early")) == [10]
 
 
 @pytest.mark.slow
@@ -403,7 +404,7 @@ async def test_events_on_their_way_to_a_partition_survive_a_wiped_broker(
 ) -> None:
     monkeypatch.setattr("meshfold.mesh.consumers.pipelines.term.CHECK_S", 0.2)
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         with monkeypatch.context() as stuck:
             stuck.setattr("meshfold.mesh.consumers.pipelines.shuffle._Partition.has_room", lambda self: False)
             work = a.partitioned("totals", route=NUMBERS, by=value, partitions=1, lease=LEASE_S)(add_up)
@@ -424,16 +425,16 @@ async def test_events_on_their_way_to_a_partition_survive_a_wiped_broker(
 async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_silent(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    numbers = route("edge", "in", "numbers", schema=Schema.int())
+    numbers = route("edge", "in", "numbers", schema=Schema.int(), keep="7d")
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, worker(mesh, "a") as a:
-        edge.share(numbers, contract="at_least_once")
-        await a.read(numbers).ready(WAIT_S)
+        edge.share(numbers)
+        await a.read(numbers.with_options(keep=None)).ready(WAIT_S)
         work = a.singleton("first", lease=WAIT_S)(lambda graph: graph.pipe(numbers).filter(bool).into(TOTALS))
         totals = collect(hub, TOTALS)
         tag = parts_of(edge).me.identity.tag
         # The cause of the output is then retained nowhere.
         edge.graph.publish_many(numbers, [1] + [0] * 20)
-        await until(lambda: totals and a.read(numbers).counters["delivered"])
+        await until(lambda: totals and a.read(numbers.with_options(keep=None)).counters["delivered"])
         await eventually(lambda: work.tasks()[0].counters.get("read") == 21)
         with monkeypatch.context() as cut:
             cut.setattr(parts_of(edge).connection.transport, "send", lambda *_, **__: None)
@@ -449,7 +450,7 @@ async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
         return str((await command(mesh, "status", "--json")).document["problems"])
 
     async with mesh.node("hub") as hub:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         async with worker(mesh, "a") as a:
             await a.singleton("line/totals", lease=WAIT_S)(add_up).ready(WAIT_S)
             assert "line/totals" not in await problems()
@@ -464,7 +465,7 @@ async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
 
 async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         work = a.singleton("copy", lease=WAIT_S)(lambda graph: graph.pipe(NUMBERS).filter(bool).into(TOTALS))
         await work.ready(WAIT_S)
         await until(lambda: parts_of(a).failover.terms())
@@ -473,7 +474,7 @@ async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMes
 
 async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(NUMBERS, contract="at_least_once")
+        hub.share(NUMBERS)
         a.singleton("totals", lease=LEASE_S)(add_up)
         totals = collect(hub, TOTALS)
         hub.graph.publish_many(NUMBERS, [1, 2])
@@ -514,7 +515,7 @@ async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revok
     async with mesh.node("hub") as hub, mesh.node("operator") as operator, worker(mesh, "b") as b:
         owning = await grant(mesh, operator, "a", Action.OWN, TOTALS)
         async with mesh.node("a") as a:
-            hub.share(NUMBERS, contract="at_least_once")
+            hub.share(NUMBERS)
             first, second = [
                 await one.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)
             ]

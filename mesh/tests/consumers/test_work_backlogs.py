@@ -13,7 +13,7 @@ from meshfold.core import Graph, Schema, field, route, sum_
 from meshfold.testing import SimulatedMesh
 from simulated_work import NUMBERS, RESULTS, Plant, doubling, singleton
 
-LABELS = route("plant", "line", "labels", schema=Schema.bytes())
+LABELS = route("plant", "line", "labels", schema=Schema.bytes(), keep="7d")
 
 
 @pytest.fixture
@@ -154,7 +154,7 @@ async def test_a_function_that_hangs_is_a_problem(plant: Plant) -> None:
 
 @pytest.mark.slow
 async def test_a_partition_that_outgrows_its_state_stops_alone(plant: Plant) -> None:
-    clicks = route("plant", "web", "clicks", schema=Schema.of(dict[str, str], name="click"))
+    clicks = route("plant", "web", "clicks", schema=Schema.of(dict[str, str], name="click"), keep="7d")
 
     def build(graph: Graph) -> None:
         graph.pipe(clicks).window(1000, aggregate=len, partition_by=field("user")).into(RESULTS)
@@ -162,7 +162,7 @@ async def test_a_partition_that_outgrows_its_state_stops_alone(plant: Plant) -> 
     def declare(node: Any, **options: int) -> object:
         return node.partitioned("sums", route=clicks, by=field("user"), partitions=3, **options)(build)
 
-    await plant.source.share(clicks, contract="at_least_once").ready()
+    await plant.source.share(clicks).ready()
     await plant.workers(lambda node: declare(node, state_bytes=2**20))
     plant.source.graph.publish_many(clicks, [{"user": "bot", "page": "x" * 20_000}] * 200)
     await plant.mesh.advance(10)

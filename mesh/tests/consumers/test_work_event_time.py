@@ -21,7 +21,7 @@ async def test_the_windows_of_a_partition_close_by_the_events_of_another(
 ) -> None:
     plant = await Plant.start(simulated_mesh)
     await plant.workers(lambda node: node.partitioned("sums", route=NUMBERS, partitions=3)(sums))
-    bridge = await plant.source.share(NUMBERS, contract="at_least_once").ready()
+    bridge = await plant.source.share(NUMBERS).ready()
     plant.source.graph.publish_many(NUMBERS, range(1, 9), times=[5] * 8, keys=list("abcdefgh"))
     await bridge.reached("durable")
     plant.source.graph.publish(NUMBERS, 100, time=2 * 10**9, key="a")

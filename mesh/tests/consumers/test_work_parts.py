@@ -33,10 +33,10 @@ from meshfold.mesh.consumers.queues.settings import QueueSettings
 from meshfold.mesh.protocol.queues import LeaseQuery, Outcome, Settled, SettleQuery
 from msgspec.structs import replace
 
-NUMBERS = route("hub", "in", "numbers", schema=Schema.int())
-MEANS = route("line", "out", "means", schema=Schema.float())
-TOTALS = route("line", "out", "totals", schema=Schema.int())
-ALARMS = route("line", "out", "alarms", schema=Schema.str())
+NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), keep="7d")
+MEANS = route("line", "out", "means", schema=Schema.float(), keep="7d")
+TOTALS = route("line", "out", "totals", schema=Schema.int(), keep="7d")
+ALARMS = route("line", "out", "alarms", schema=Schema.str(), keep="7d")
 
 
 class Host:
@@ -143,7 +143,7 @@ def test_a_takeover_neither_raises_nor_repeats_an_alarm() -> None:
 
 
 def test_a_new_version_keeps_saved_values_although_its_routes_have_another_order() -> None:
-    rows = route("hub", "in", "rows", schema=Schema.of(list[int], name="row"))
+    rows = route("hub", "in", "rows", schema=Schema.of(list[int], name="row"), keep="7d")
 
     def old(graph: Graph) -> object:
         return graph.pipe(rows).window(2, aggregate=lambda both: sum(map(sum, both))).into(TOTALS)

@@ -19,9 +19,9 @@ from working import LEASE_S, collect, worker
 
 pytestmark = pytest.mark.slow
 
-NUMBERS = route("line", "in", "numbers", schema=Schema.int())
-TOTALS = route("line", "out", "totals", schema=Schema.int())
-SQUARES = route("line", "out", "squares", schema=Schema.int())
+NUMBERS = route("line", "in", "numbers", schema=Schema.int(), keep="7d")
+TOTALS = route("line", "out", "totals", schema=Schema.int(), keep="7d")
+SQUARES = route("line", "out", "squares", schema=Schema.int(), keep="7d")
 
 
 def add_up(graph: Graph) -> None:
@@ -32,7 +32,7 @@ async def work_on(mesh: LocalMesh, name: str, number: int) -> tuple[list[int], l
     """Let a new node run a singleton and a queue for one more number. Return all their outputs so far."""
     mesh.grant(name, Capability(Action.REPLAY_READ, ">"))
     async with mesh.node("hub"), worker(mesh, name) as node, mesh.node("panel") as panel:
-        node.share(NUMBERS, contract="at_least_once")
+        node.share(NUMBERS)
         await node.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S)
         rules = MailboxDescriptor(4, "mpmc_unique", lease=600.0)
         async with node.queue("squares", NUMBERS, rules, results=SQUARES, lease=LEASE_S).consumer() as jobs:

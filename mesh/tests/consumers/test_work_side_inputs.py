@@ -9,10 +9,10 @@ from meshfold.core import Graph, Route, Schema, route
 from meshfold.testing import SimulatedMesh
 from simulated_work import NUMBERS, Declare, Plant, doubling
 
-PRICES = route("plant", "shop", "prices", schema=Schema.int())
-ALL_PRICES = route("plant", "{shop}", "prices", schema=Schema.int())
-BILLS = route("plant", "shop", "bills", schema=Schema.int())
-SEEN_PRICES = route("plant", "shop", "seen", schema=Schema.int())
+PRICES = route("plant", "shop", "prices", schema=Schema.int(), keep="7d")
+ALL_PRICES = route("plant", "{shop}", "prices", schema=Schema.int(), keep="7d")
+BILLS = route("plant", "shop", "bills", schema=Schema.int(), keep="7d")
+SEEN_PRICES = route("plant", "shop", "seen", schema=Schema.int(), keep="7d")
 BAD_PRICE = 13
 
 
@@ -161,7 +161,7 @@ async def test_events_that_were_stored_again_are_not_taken_again(plant: Plant) -
     seen = plant.collect(SEEN_PRICES)
     await plant.workers(watching(ALL_PRICES))
     for shop in range(20):
-        await plant.store([shop], route("plant", f"s{shop}", "prices", schema=Schema.int()))
+        await plant.store([shop], route("plant", f"s{shop}", "prices", schema=Schema.int(), keep="7d"))
     await plant.mesh.until(lambda: len(seen) == 20)
     plant.mesh.wipe_broker()
     await plant.mesh.advance(20)

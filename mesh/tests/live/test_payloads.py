@@ -38,6 +38,7 @@ from storing import restart_server
 from waiting import WAIT_S, until
 
 SCANS = route("edge", "lidar", "scans", schema=Schema.bytes())
+STORED_SCANS = SCANS.with_options(keep="7d")
 RELAYED = route("hub", "lidar", "scans", schema=Schema.bytes())
 DATA = random.Random(1).randbytes(2 * CHUNK_BYTES + 17)
 
@@ -229,7 +230,7 @@ async def test_no_payload_is_sent_after_the_grace_period_of_its_route(
             await ask(owner, PAYLOAD, query, WAIT_S)
 
 
-async def from_store(node: Node, r: Route[bytes] = SCANS) -> Event[bytes]:
+async def from_store(node: Node, r: Route[bytes] = STORED_SCANS) -> Event[bytes]:
     """Return the first stored event of a route."""
     with node.graph.stream(r) as events:
         node.read(r, since="first")
@@ -243,7 +244,7 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
     monkeypatch.setattr("meshfold.mesh.voter.store.keeper.SETTLE_S", WAIT_S)
     async with mesh.node("hub"):
         async with mesh.node("edge") as edge:
-            shared = edge.share(SCANS, contract="at_least_once")
+            shared = edge.share(STORED_SCANS)
             event = edge.graph.payloads.publish_file(SCANS, file)
             await shared.reached("durable", WAIT_S)
             last = chunk_id(event.producer, ChunkQuery(SCANS.address, event.payload_reference or "", 2, 0))
@@ -270,7 +271,7 @@ async def test_a_payload_that_the_broker_lost_comes_from_its_owner_or_is_an_erro
     mesh: LocalMesh, file: Path
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        edge.share(SCANS, contract="at_least_once")
+        edge.share(STORED_SCANS)
         file.with_name("other").write_bytes(DATA[:99])
         lost, again = (
             edge.graph.payloads.publish_file(SCANS, one) for one in (file, file.with_name("other"))
@@ -279,7 +280,7 @@ async def test_a_payload_that_the_broker_lost_comes_from_its_owner_or_is_an_erro
             await edge.store_payload(event, WAIT_S)
         restart_server(mesh)
         with hub.graph.stream(SCANS) as events:
-            hub.read(SCANS, since="first")
+            hub.read(STORED_SCANS, since="first")
             first, second = [await asyncio.wait_for(anext(events), WAIT_S) for _ in range(2)]
         assert await asyncio.to_thread(read, hub, first, 0, 9) == DATA[:9]
         await edge.store_payload(again, WAIT_S)
@@ -294,17 +295,17 @@ async def test_a_payload_that_the_broker_lost_comes_from_its_owner_or_is_an_erro
 async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
     mesh: LocalMesh, file: Path
 ) -> None:
-    r = route("edge", "lidar", "faces", schema=Schema.bytes(), shreddable=True)
+    r = route("edge", "lidar", "faces", schema=Schema.bytes(), shreddable=True, keep="7d")
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         small = edge.graph.payloads.publish_file(SCANS, file)
         with pytest.raises(WiringError, match="does not store"):
             await edge.store_payload(small)
-        edge.share(SCANS, contract="at_least_once", keep_bytes=1 << 20)
+        edge.share(STORED_SCANS.with_options(keep_bytes=1 << 20))
         with pytest.raises(TooLarge, match="keep_bytes"):
             await edge.store_payload(small)
         with pytest.raises(WiringError, match="not a file"):
             await edge.store_payload(edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA)))
-        edge.share(r, contract="at_least_once")
+        edge.share(r)
         event = edge.graph.payloads.publish_file(r, file)
         await edge.store_payload(event, WAIT_S)
         edge.graph.payloads.evict(event)

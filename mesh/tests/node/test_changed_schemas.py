@@ -9,6 +9,7 @@ import pytest
 from meshfold.core import Graph, Route, Schema, SchemaMismatch, WriteBinding, route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
+from node_parts import parts_of
 from owning import let_all_own
 
 Order: Any = make_dataclass("Order", [("amount", int)])
@@ -20,11 +21,14 @@ Text: Any = make_dataclass("Order", [("amount", str)])
 
 CENTS = Schema.of(Order)
 EUROS = Schema.of(Wide, version=2).accepts(CENTS, lambda old: Wide(old.amount / 100))
-SEEN = route("shop", "sales", "seen", schema=Schema.str())
-STORED: dict[str, Any] = {"contract": "at_least_once", "keep_bytes": 2**20}
+SEEN = route("shop", "sales", "seen", schema=Schema.str(), keep="7d")
 
 
 def orders(schema: Schema[Any]) -> Route[Any]:
+    return route("shop", "sales", "orders", schema=schema, keep="7d", keep_bytes=2**20)
+
+
+def live_orders(schema: Schema[Any]) -> Route[Any]:
     return route("shop", "sales", "orders", schema=schema)
 
 
@@ -73,8 +77,8 @@ def collect(node: Node, of: Route[Any]) -> list[Any]:
     return values
 
 
-async def store(node: Node, of: Route[Any], values: list[Any], **options: Any) -> None:
-    bridge = await node.share(of, **STORED | options).ready(30)
+async def store(node: Node, of: Route[Any], values: list[Any]) -> None:
+    bridge = await node.share(of).ready(30)
     for value in values:
         node.graph.publish(of, value, key="a")
     await bridge.reached("durable")
@@ -90,8 +94,8 @@ async def test_a_new_reader_converts_old_events(simulated_mesh: SimulatedMesh, c
     shop, live, stored = await simulated_mesh.start("shop", "live", "stored")
     await store(shop, orders(change.old), [change.old_value])
     got = [collect(node, orders(change.new)) for node in (live, stored)]
-    await live.read(orders(change.new)).ready(30)
-    await stored.read(orders(change.new), name="all", since="first").ready(30)
+    await live.read(live_orders(change.new)).ready(30)
+    await stored.read(orders(change.new)).ready(30)
     shop.graph.publish(orders(change.old), change.old_value)
     await simulated_mesh.until(lambda: all(len(values) == 2 for values in got))
     assert repr(got) == repr([[change.new_value] * 2] * 2)
@@ -104,8 +108,8 @@ async def test_an_old_reader_goes_on_after_a_compatible_change(
     shop, live, stored = await simulated_mesh.start("shop", "live", "stored")
     await store(shop, orders(change.old), [change.old_value])
     got = [collect(node, orders(change.old)) for node in (live, stored)]
-    await live.read(orders(change.old)).ready(30)
-    await stored.read(orders(change.old), name="all", since="first").ready(30)
+    await live.read(live_orders(change.old)).ready(30)
+    await stored.read(orders(change.old)).ready(30)
     await store(await simulated_mesh.restart(shop), orders(change.new), [change.new_value])
     await simulated_mesh.until(lambda: all(len(values) == 2 for values in got))
     assert got == [[change.old_value] * 2] * 2
@@ -120,7 +124,7 @@ async def test_an_incompatible_producer_is_refused(simulated_mesh: SimulatedMesh
     with pytest.raises(SchemaMismatch, match="version=2"):
         shop.share(route("shop", "sales", "live", schema=change.new))
     with pytest.raises(SchemaMismatch, match="version=2"):
-        await shop.share(orders(change.new), **STORED).ready(30)
+        await shop.share(orders(change.new)).ready(30)
     assert "is not compatible" in await problems(simulated_mesh)
 
 
@@ -128,36 +132,36 @@ async def test_a_producer_may_return_to_an_earlier_schema(simulated_mesh: Simula
     shop = await simulated_mesh.start("shop")
     for schema in (CENTS, Schema.of(Wide), Schema.of(Text, version=2), CENTS):
         shop = await simulated_mesh.restart(shop)
-        await shop.share(orders(schema), **STORED).ready(30)
+        await shop.share(orders(schema)).ready(30)
         await shop.share(route("shop", "sales", "live", schema=schema)).ready(30)
 
 
 async def test_an_old_live_reader_counts_and_reports_a_new_version(simulated_mesh: SimulatedMesh) -> None:
     shop, billing = await simulated_mesh.start("shop", "billing")
-    await shop.share(orders(CENTS)).ready(30)
-    got = collect(billing, orders(CENTS))
-    bridge = await billing.read(orders(CENTS)).ready(30)
+    await shop.share(live_orders(CENTS)).ready(30)
+    got = collect(billing, live_orders(CENTS))
+    bridge = await billing.read(live_orders(CENTS)).ready(30)
     shop = await simulated_mesh.restart(shop)
-    await shop.share(orders(EUROS)).ready(30)
+    await shop.share(live_orders(EUROS)).ready(30)
     await simulated_mesh.advance("3s")
     for _ in range(5):
-        shop.graph.publish(orders(EUROS), Wide(5.0))
+        shop.graph.publish(live_orders(EUROS), Wide(5.0))
         await simulated_mesh.advance("1s")
     assert "Order v1 does not read Order v2" in await problems(simulated_mesh)
     assert (got, bridge.counters["dropped"]) == ([], {"schema": 5})
     await simulated_mesh.check_accounting()
 
     shop = await simulated_mesh.restart(shop)
-    await shop.share(orders(CENTS)).ready(30)
-    shop.graph.publish(orders(CENTS), Order(1))
+    await shop.share(live_orders(CENTS)).ready(30)
+    shop.graph.publish(live_orders(CENTS), Order(1))
     await simulated_mesh.until(lambda: got)
     assert not await problems(simulated_mesh)
 
 
 async def test_a_live_reader_that_is_too_new_waits_for_its_producer(simulated_mesh: SimulatedMesh) -> None:
     shop, billing = await simulated_mesh.start("shop", "billing")
-    await shop.share(orders(CENTS)).ready(30)
-    new = orders(Schema.of(Text, version=2))
+    await shop.share(live_orders(CENTS)).ready(30)
+    new = live_orders(Schema.of(Text, version=2))
     got = collect(billing, new)
     bridge = billing.read(new)
     await simulated_mesh.until(lambda: bridge.state == "failed")
@@ -175,14 +179,14 @@ async def test_an_old_stored_reader_gets_a_new_version_after_its_upgrade(
 ) -> None:
     shop, billing = await simulated_mesh.start("shop", "billing")
     await store(shop, orders(CENTS), [Order(500)])
-    before = collect(billing, orders(CENTS))
-    billing.read(orders(CENTS), name="all", since="first")
+    before: list[Order] = []
+    billing.on(orders(CENTS), name="all")(before.append)
     await simulated_mesh.until(lambda: before)
     await store(await simulated_mesh.restart(shop), orders(EUROS), [Wide(7.0)])
     assert "Order v1 does not read Order v2" in await problems(simulated_mesh)
     billing = await simulated_mesh.restart(billing)
-    after = collect(billing, orders(EUROS))
-    billing.read(orders(EUROS), name="all", since="first")
+    after: list[Wide] = []
+    billing.on(orders(EUROS), name="all")(after.append)
     await simulated_mesh.until(lambda: after)
     assert (before, after) == ([Order(500)], [Wide(7.0)])
 
@@ -194,7 +198,7 @@ async def test_events_of_a_schema_that_the_voters_never_saw_are_converted(
     await store(shop, orders(CENTS), [Order(1)])
     shop = await simulated_mesh.restart(shop)
     with simulated_mesh.cut(shop):
-        bridge = shop.share(orders(Schema.of(Noted)), **STORED)
+        bridge = shop.share(orders(Schema.of(Noted)))
         shop.graph.publish(orders(Schema.of(Noted)), Noted(2))
         await bridge.reached("queued")
         simulated_mesh.kill(shop)
@@ -208,9 +212,9 @@ async def test_events_of_a_schema_that_the_voters_never_saw_are_converted(
 async def test_the_latest_values_keep_their_schema_in_a_snapshot(simulated_mesh: SimulatedMesh) -> None:
     shop, billing = await simulated_mesh.start("shop", "billing")
     old = orders(Schema.of(Noted))
-    await store(shop, old, [Noted(1)], contract="latest")
+    await store(shop, old.with_options(keep=None, latest=True), [Noted(1)])
     shop = await simulated_mesh.restart(shop)
-    bridge = await shop.share(orders(CENTS), contract="latest", keep_bytes=2**20).ready(30)
+    bridge = await shop.share(orders(CENTS).with_options(keep=None, latest=True)).ready(30)
     for amount in range(5000):
         shop.graph.publish(orders(CENTS), Order(amount), key="b")
     await bridge.reached("durable")
@@ -218,7 +222,7 @@ async def test_the_latest_values_keep_their_schema_in_a_snapshot(simulated_mesh:
     size_bytes = bridge.counters["outbox_bytes"]
     await simulated_mesh.until(lambda: bridge.counters["outbox_bytes"] < size_bytes / 2)
     wide = orders(Schema.of(Wide))
-    await billing.read(wide, contract="latest").ready(30)
+    await billing.read(wide, latest=True).ready(30)
     latest = billing.graph.latest_by_key(wide)
     assert (latest["a"].value, latest["b"].value) == (Wide(1.0), Wide(4999.0))
 
@@ -294,8 +298,8 @@ def run_in_partitions(node: Node, schema: Schema[Any]) -> Any:
 
 def run_in_the_node(node: Node, schema: Schema[Any]) -> Any:
     windows(schema)(node.graph)
-    node.share(SEEN, contract="effectively_once", keep_bytes=2**20)
-    return node.read(orders(schema), contract="effectively_once", name="last", since="first")
+    parts_of(node).share_in_cut(SEEN)
+    return parts_of(node).read_in_cut(orders(schema), "last")
 
 
 RUNNERS = [run_as_singleton, run_in_partitions, run_in_the_node]

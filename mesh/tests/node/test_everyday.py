@@ -1,4 +1,4 @@
-"""`publish`, `stream` and `pipe` follow the contract of a route, and declarations work before a node is entered."""
+"""`publish`, `stream` and `pipe` follow the declaration of a route, and declarations work before a node is entered."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def add_up(node: mf.Node) -> None:
 def test_a_route_is_one_text_and_a_type() -> None:
     assert_type(ORDERS, mf.Route[Order])
     assert mf.route("shop", "sales", "orders", schema=mf.Schema.of(Order)) == ORDERS
-    assert (ORDERS.contract, LEVEL.contract, TOTALS.keep) == ("at_least_once", "at_most_once", "2592000s")
+    assert (ORDERS.is_durable, LEVEL.is_durable, TOTALS.keep) == (True, False, "2592000s")
     assert pickle.loads(pickle.dumps(ORDERS)).keep == "7d"
 
 
@@ -46,8 +46,12 @@ def test_a_route_is_one_text_and_a_type() -> None:
         (("shop", "sales", "orders"), {}),
         (("*/sales/orders", int), {}),
         (("a/b/c", int), {"keep": "a week"}),
-        (("a/b/c", int), {"keep": "7d", "contract": "latest"}),
-        (("a/b/c", int), {"contract": "at_least_one"}),
+        (("a/b/c", int), {"keep": "7d", "latest": True}),
+        (("a/b/c", int), {"keep_bytes": 2**20}),
+        (("a/b/c", int), {"keep": "7d", "keep_bytes": 5}),
+        (("a/b/c", int), {"keep": "7d", "keep_events": 0}),
+        (("a/b/c", int), {"latest": True, "keep_events": 5}),
+        (("a/b/c", int), {"compress": "never"}),
     ],
 )
 def test_a_wrong_route_is_refused(arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
@@ -111,21 +115,6 @@ async def test_a_stream_starts_now_holds_up_nobody_and_detaches(simulated_mesh: 
     assert [reader.state for reader in parts_of(office).bridges.stored.values()] == ["closed"]
 
 
-async def test_a_loop_that_leaves_the_stream_of_a_named_reader_loses_nothing(
-    simulated_mesh: SimulatedMesh,
-) -> None:
-    shop, office = await simulated_mesh.start("shop", "office")
-    await shop.publish(ORDERS, Order(1))
-    for expected in (1, 2):
-        stream = office.graph.stream(ORDERS)
-        office.read(ORDERS, name="loop")
-        assert (await asyncio.wait_for(anext(stream), 30)).value.cents == expected
-        del stream
-        await shop.publish(ORDERS, Order(expected + 1))
-        await simulated_mesh.advance(2)
-        office = await simulated_mesh.restart("office")
-
-
 async def test_a_pipeline_continues_with_its_state_after_a_crash(simulated_mesh: SimulatedMesh) -> None:
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
         add_up(node)
@@ -140,29 +129,6 @@ async def test_a_pipeline_continues_with_its_state_after_a_crash(simulated_mesh:
     assert list(totals.blocking(0)) == [1, 3, 7]
     with pytest.raises(WiringError, match="publish all results again"):
         shop.pipe(TOTALS).into(LEVEL)
-
-
-async def test_plain_reads_get_the_output_of_a_work_that_was_declared_without_a_contract(
-    simulated_mesh: SimulatedMesh,
-) -> None:
-    cents = mf.route("office/sales/cents", int)
-    await simulated_mesh.apply('[roles.office]\nruns = ["cents"]\n[nodes]\noffice = ["office"]')
-    shop, office, panel = await simulated_mesh.start("shop", "office", "panel")
-    early = shop.read(cents)
-    await shop.publish(ORDERS, Order(1))
-    office.singleton("cents")(lambda graph: graph.pipe(ORDERS).map(lambda order: order.cents).into(cents))
-    await early.ready(30)
-    await simulated_mesh.until(lambda: shop.graph.latest(cents))
-    assert shop.read(cents) is early
-    assert (early.state, early.counters["delivered"]) == ("ready", 1)
-    await simulated_mesh.advance(1)
-    new = panel.stream(cents)
-    await shop.publish(ORDERS, Order(2))
-    await simulated_mesh.advance(3)
-    assert [event.value for event in new.blocking(0)] == [2]
-    assert not (await simulated_mesh.status()).problems
-    await early.close()
-    assert not parts_of(shop).bridges.is_read(cents.address)
 
 
 @pytest.mark.mesh(rules="")

@@ -17,6 +17,7 @@ from meshfold.mesh import Bridge, Node, Work
 from meshfold.mesh.node.cancel_scope import CancelScope
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.report import REPORT, AskReport
+from meshfold.mesh.store.options import ReadOptions
 from node_parts import parts_of
 from waiting import POLL_S, WAIT_S, until
 from working import LEASE_S, worker
@@ -206,10 +207,10 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
         bridges = [
             node.share(LEVEL),
             node.read(live),
-            node.share(numbers("edge", "last"), contract="latest", keep_bytes=MIB),
-            node.share(numbers("edge", "all"), contract="at_least_once", keep_bytes=MIB),
-            node.read(stored[0], contract="effectively_once", name="reader"),
-            *(node.read(read, name="reader") for read in stored[1:]),
+            node.share(numbers("edge", "last").with_options(latest=True, keep_bytes=MIB)),
+            node.share(numbers("edge", "all").with_options(keep="7d", keep_bytes=MIB)),
+            parts_of(node).read_in_cut(stored[0], "reader"),
+            *(parts_of(node).read(read, ReadOptions("at_least_once", "reader", None)) for read in stored[1:]),
         ]
         parts: list[Bridge | Work] = [*bridges, *works]
         for part in parts:
@@ -219,11 +220,14 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
         return parts
 
     live = numbers("hub", "live")
-    stored = [numbers("hub", f"stored{number}") for number in range(COPIES + 1)]
+    stored = [
+        numbers("hub", f"stored{number}").with_options(keep="7d", keep_bytes=MIB)
+        for number in range(COPIES + 1)
+    ]
     async with worker(mesh, "hub") as hub:
         hub.share(live)
         for shared in stored:
-            await hub.share(shared, contract="at_least_once", keep_bytes=MIB).ready(WAIT_S)
+            await hub.share(shared).ready(WAIT_S)
         hub.queue("line/jobs", stored[1], lease=LEASE_S)
         worker(mesh, "edge")
         broken = await break_each_task(lambda: mesh.node("edge"), app, caplog, monkeypatch)

@@ -22,7 +22,6 @@ async def test_each_silent_mistake_is_named_once(
     await simulated_mesh.advance("5s")
 
     office.read(mf.route("shop/sales/ordres", int, keep="7d"))
-    office.read(LEVEL, contract="at_least_once")
     office.graph.observe(FLOW, print)
     with pytest.raises(TransportTimeout, match="did you mean shop/tank/level"):
         await office.read(mf.route("shop/tank/levl", int)).ready("5s")
@@ -42,7 +41,6 @@ async def test_each_silent_mistake_is_named_once(
         "office: another node shares shop/tank/flow, and something here waits for it, but this node does not read it",
         "office: no node shares shop/sales/ordres",
         "office: no node shares shop/tank/levl",
-        "office: shop/tank/level is read from the store, but shared only live",
         "panel: shop/tank/flow is only read here, so what this node publishes on it reaches no other",
         "shop: shop/sales/orders is shared after 1 events were published on it, so those are not stored",
     ]

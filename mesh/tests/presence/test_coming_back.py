@@ -123,16 +123,16 @@ async def test_a_clone_that_has_never_heard_the_other_copy_stores_nothing_until_
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
-    totals = route("edge", "meter", "total", schema=Schema.int())
+    totals = route("edge", "meter", "total", schema=Schema.int(), keep="7d")
     received: list[int] = []
 
     async def meter(node: Node, stop: asyncio.Event) -> None:
-        node.share(totals, contract="at_least_once")
+        node.share(totals)
 
     panel = await mesh.start("panel")
     panel.graph.observe(totals, lambda event: received.append(event.value))
     await mesh.stop(await mesh.start(("edge", meter)))
-    await panel.read(totals, contract="at_least_once").ready()
+    await panel.read(totals).ready()
     mesh.clone("edge", "image")
     edge = await mesh.start("edge")
     await mesh.advance(2)

@@ -41,13 +41,13 @@ controller = ["ctl-1", "ctl-2"]
 panel = ["panel"]
 """
 WITHOUT_READING = RULES.replace('reads = ["*/kiln/reading"]', "")
-ALARMS = route("line-7", "alarms", "hot", schema=Schema.int())
+ALARMS = route("line-7", "alarms", "hot", schema=Schema.int(), keep="7d")
 
 pytestmark = pytest.mark.mesh(rules=RULES)
 
 
-def reading(gateway: str) -> Route[int]:
-    return route(gateway, "kiln", "reading", schema=Schema.int())
+def reading(gateway: str, keep: str | None = "7d") -> Route[int]:
+    return route(gateway, "kiln", "reading", schema=Schema.int(), keep=keep)
 
 
 def values_at(node: Node, r: Route[int]) -> list[int]:
@@ -69,9 +69,9 @@ async def test_a_star_reads_routes_that_appear_later_and_gives_no_key_of_their_n
     mesh = simulated_mesh
     controller = await mesh.start("ctl-1")
     values = values_at(controller, reading("gw-1"))
-    controller.read(reading("gw-1"))
+    controller.read(reading("gw-1", None))
     gateway = await mesh.start("gw-1")
-    await gateway.share(reading("gw-1")).ready()
+    await gateway.share(reading("gw-1", None)).ready()
     await mesh.advance(2)
     gateway.graph.publish(reading("gw-1"), 1)
     await mesh.command("key rotate '>'")
@@ -109,7 +109,7 @@ async def test_each_verb_is_enough_for_what_it_names(simulated_mesh: SimulatedMe
     gateway, _, panel = await mesh.start("gw-1", ("ctl-1", controller_app), "panel")
     gateway.graph.writes.bind(setpoint).device(lambda value: value)
     await gateway.share(setpoint.request).ready()
-    await gateway.share(reading("gw-1"), contract="at_least_once").ready()
+    await gateway.share(reading("gw-1")).ready()
     await mesh.advance(5)
     gateway.graph.publish(reading("gw-1"), 1)
     async with asyncio.timeout(60), panel.queue("jobs", ALARMS, host=False).consumer() as consumer:
@@ -128,7 +128,7 @@ async def test_a_node_without_a_role_has_its_own_routes_and_a_small_share(
 ) -> None:
     mesh = simulated_mesh
     stranger = await mesh.start("stranger")
-    own = await stranger.share(reading("stranger"), contract="at_least_once").ready()
+    own = await stranger.share(reading("stranger")).ready()
     stranger.graph.publish(reading("stranger"), 1)
     await own.reached("durable")
     await mesh.advance(2)
@@ -146,7 +146,7 @@ async def test_a_node_without_a_role_has_its_own_routes_and_a_small_share(
 async def test_the_store_of_a_role_ends_with_it(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     gateway = await mesh.start("gw-1")
-    own = await gateway.share(reading("gw-1"), contract="at_least_once").ready()
+    own = await gateway.share(reading("gw-1")).ready()
     gateway.graph.publish(reading("gw-1"), 1)
     await own.reached("durable")
     await mesh.skip("2d")

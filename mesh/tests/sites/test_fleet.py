@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 FUEL = mf.route("engine/fuel/used", int, keep="30d")
 TOTALS = mf.route("office/fuel/total", int, keep="30d")
-LIMIT = mf.route("office/north/limit", float, contract="latest")
+LIMIT = mf.route("office/north/limit", float, latest=True)
 
 
 async def fleet(

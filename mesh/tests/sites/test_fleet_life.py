@@ -26,7 +26,7 @@ TURN_DAYS = 3
 GRACE = "30d"
 OPTIONS = 'keep = "200d"\nmay_be_away = "60d"'
 FUEL = mf.route("engine/fuel/used", int, keep="200d")
-LIMIT = mf.route("office/fuel/limit", int, contract="latest")
+LIMIT = mf.route("office/fuel/limit", int, latest=True)
 MACHINES = ("broker", "hub", "link-1", "engine")
 WAIT_S = 600
 

@@ -11,7 +11,7 @@ from meshfold.core import Route, Schema, route
 from meshfold.testing import SimulatedMesh
 from storing import COUNTS, collect, store, values
 
-PICTURES = route("edge", "gate", "picture", schema=Schema.bytes())
+PICTURES = route("edge", "gate", "picture", schema=Schema.bytes(), keep="7d")
 SMALL = 'keep_bytes = "1MiB"'
 
 
@@ -25,7 +25,7 @@ async def linked(mesh: SimulatedMesh, options: str = "") -> SimulatedMesh:
 
 async def run_producer(mesh: SimulatedMesh, items: Iterable[Any], keep: str, r: Route[Any] = COUNTS) -> None:
     edge = await mesh.restart("edge")
-    bridge = edge.share(r, contract="at_least_once", keep=keep)
+    bridge = edge.share(r.with_options(keep=keep))
     for item in items:
         await store(edge, bridge, [item])
 
@@ -72,7 +72,7 @@ async def test_events_that_expire_within_a_run_are_counted_once(simulated_mesh: 
     mesh = simulated_mesh
     centre = await linked(mesh)
     edge = await mesh.restart("edge")
-    bridge = edge.share(COUNTS, contract="at_least_once", keep="1m")
+    bridge = edge.share(COUNTS.with_options(keep="1m"))
     await store(edge, bridge, [1])
     await bridge.reached("replicated", 30)
     await mesh.stop("link-1")
@@ -88,7 +88,7 @@ async def test_events_that_expire_within_a_run_are_counted_once(simulated_mesh: 
 async def test_what_had_expired_before_there_was_a_link_is_no_loss(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
-    bridge = edge.share(COUNTS, contract="at_least_once", keep="1m")
+    bridge = edge.share(COUNTS.with_options(keep="1m"))
     await store(edge, bridge, [1, 2])
     await mesh.advance(120)
     await mesh.link(await mesh.add_site("centre"), routes=["edge/>"])
@@ -121,7 +121,7 @@ async def test_a_backlog_of_small_events_that_fits_the_journal_fits_the_mirror(
     mesh = simulated_mesh
     centre = await linked(mesh, SMALL)
     edge = await mesh.restart("edge")
-    bridge = edge.share(COUNTS, contract="at_least_once")
+    bridge = edge.share(COUNTS)
     with mesh.cut("relay"):
         for number in range(720):
             await store(edge, bridge, [number])
@@ -139,7 +139,7 @@ async def test_both_ends_show_the_shorter_time_that_the_space_allows(simulated_m
     mesh = simulated_mesh
     centre = await linked(mesh, SMALL)
     edge = await mesh.restart("edge")
-    bridge = edge.share(PICTURES, contract="at_least_once")
+    bridge = edge.share(PICTURES)
     for _ in range(30):
         await store(edge, bridge, [os.urandom(100_000)])
         await mesh.advance(3)

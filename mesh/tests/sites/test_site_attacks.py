@@ -73,8 +73,8 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
         bergen.node("operator") as operator,
     ):
         events = collect(reader, FROM_OSLO)
-        shared = edge.share(COUNTS, contract="at_least_once")
-        await reader.share(COUNTS).ready(WAIT_S)
+        shared = edge.share(COUNTS)
+        await reader.share(COUNTS.with_options(keep=None)).ready(WAIT_S)
         reader.read(FROM_OSLO)
         await store(edge, shared, [SECRET])
         await eventually(lambda: events)
@@ -134,7 +134,7 @@ async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_
         end(bergen),
         asyncio.timeout(2 * WAIT_S),
     ):
-        await store(edge, shared := edge.share(COUNTS, contract="at_least_once"), [1])
+        await store(edge, shared := edge.share(COUNTS), [1])
         (event,) = await arrivals(bergen, 1)
         subjects = ("", "\0ü", "f" * 512, "a" * len(event.id), "7" * len(event.id))
         kinds = ("why", "trace", "call", "write", "payload", "revoked", "unknown")

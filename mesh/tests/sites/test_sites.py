@@ -58,11 +58,23 @@ from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.ops.lookup.traces import find_spans
 from msgspec.structs import replace
 from node_parts import parts_of
-from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, restart_server, store, values
+from storing import (
+    BLOBS,
+    COUNTS,
+    LATEST_COUNTS,
+    collect,
+    consume_all,
+    eventually,
+    grant,
+    read_all,
+    restart_server,
+    store,
+    values,
+)
 from waiting import WAIT_S
 
 FROM_OSLO = COUNTS.at_site("oslo")
-PRIVATE = route("edge", "private", "counts", schema=Schema.int())
+PRIVATE = route("edge", "private", "counts", schema=Schema.int(), keep="7d")
 
 
 @pytest.mark.slow
@@ -75,17 +87,17 @@ async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
         bergen.node("edge") as theirs,
     ):
         sent = collect(edge)
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         await store(edge, shared, range(100), key="a")
-        await store(edge, edge.share(PRIVATE, contract="at_least_once"), [1])
-        await store(theirs, theirs.share(COUNTS, contract="at_least_once"), [-1])
+        await store(edge, edge.share(PRIVATE), [1])
+        await store(theirs, theirs.share(COUNTS), [-1])
         folder = folder_of(oslo, bergen)
         async with end(oslo) as link:
             with pytest.raises(KeyMissing):
                 parts_of(link).sealing.keyring.key_for("d", PRIVATE.addr, parts_of(link).me.clock.now_ms())
             async with end(bergen):
                 await shared.reached("replicated", WAIT_S)
-                got = await arrivals(bergen, 100, name="billing")
+                got = await consume_all(bergen, FROM_OSLO, at_least=100)
                 assert values(await arrivals(oslo, 1, site="bergen")) == [-1]
             edge.graph.publish(COUNTS, 100, parents=[sent[0]])
             await eventually(lambda: sites.status(folder).routes[0].backlog == 1)
@@ -94,7 +106,7 @@ async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
             (missing,) = sites.verify(folder).routes[0].events
             assert (missing.producer, missing.first, missing.last) == (edge.id, 101, 101)
             async with end(bergen):
-                got += await arrivals(bergen, 1, name="billing")
+                got += await consume_all(bergen, FROM_OSLO, at_least=1)
                 await eventually(lambda: sites.verify(folder).equal)
         for field in ("producer", "incarnation", "seq", "value", "time", "key", "parents", "trace"):
             assert [getattr(one, field) for one in got] == [getattr(one, field) for one in sent]
@@ -103,7 +115,7 @@ async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
         foreign = collect(theirs, FROM_OSLO)
         theirs.read(FROM_OSLO)
         await eventually(lambda: len(foreign) == 101)
-        await store(theirs, theirs.share(COUNTS, contract="at_least_once"), [-2])
+        await store(theirs, theirs.share(COUNTS), [-2])
         assert values(await read_all(bergen)) == [-1, -2]
         assert {row.route for row in sites.status(folder).routes} == {COUNTS.text}
         async with bergen.node("outsider") as outsider:
@@ -119,8 +131,8 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
         oslo.node("operator") as operator,
     ):
         blobs = [os.urandom(3_000_000), b"small"]
-        latest = edge.share(COUNTS, contract="latest")
-        await store(edge, edge.share(BLOBS, contract="at_least_once"), blobs)
+        latest = edge.share(LATEST_COUNTS)
+        await store(edge, edge.share(BLOBS), blobs)
         await store(edge, latest, [1, 2], key="a")
         await store(edge, latest, [3], key="b")
         await operator.query(KEY_ROTATE, RotateKey(BLOBS.address), node="hub", timeout=WAIT_S)
@@ -131,7 +143,7 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
         async with end(oslo), end(bergen), bergen.node("panel") as panel:
             assert values(await arrivals(bergen, 2, BLOBS)) == blobs
             events = collect(panel, FROM_OSLO)
-            panel.read(FROM_OSLO, contract="latest")
+            panel.read(FROM_OSLO, latest=True)
             await eventually(lambda: {one.key: one.value for one in events} == {"a": 2, "b": 3})
             await store(edge, latest, [4], key="a")
             await eventually(lambda: events[-1].value == 4)
@@ -158,13 +170,13 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
 
     monkeypatch.setattr(Collector, "aclose", note_and_close)
     rules = Rules(RULES.routes, interval_s=0.2, keep_bytes=2**24, newest_first=(">",))
-    state = route("edge", "line", "state", schema=Schema.bytes())
+    state = route("edge", "line", "state", schema=Schema.bytes(), latest=True)
     blobs = [os.urandom(2**20) for _ in range(6)]
     last = os.urandom(100_000)
     async with pair(tmp_path, relay, rules) as (oslo, bergen), oslo.node("edge") as edge, end(oslo):
-        await store(edge, latest := edge.share(state, contract="latest"), [b"first"])
+        await store(edge, latest := edge.share(state), [b"first"])
         for blob in blobs:
-            await store(edge, edge.share(BLOBS, contract="at_least_once"), [blob])
+            await store(edge, edge.share(BLOBS), [blob])
         await eventually(lambda: sent("backlog").get(BLOBS.text) == 6 and state.text in closed)
         await store(edge, latest, [b"replaced", last])
         async with asyncio.timeout(WAIT_S):
@@ -174,7 +186,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
             assert [blobs.index(one.value) for one in await arrivals(bergen, 6, BLOBS)] == [5, 4, 3, 2, 1, 0]
             await latest.reached("replicated", WAIT_S)
             events = collect(panel, state.at_site("oslo"))
-            panel.read(state.at_site("oslo"), contract="latest")
+            panel.read(state.at_site("oslo"), latest=True)
             await eventually(lambda: values(events)[-1:] == [last])
         assert sent("delivered")[state.text] <= 1
 
@@ -184,7 +196,7 @@ async def test_a_wiped_stream_and_lost_journals_are_repaired_without_duplicates(
     tmp_path: Path, relay: str
 ) -> None:
     async with pair(tmp_path, relay) as (oslo, bergen), oslo.node("edge") as edge:
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         await store(edge, shared, range(10))
         async with end(oslo), end(bergen):
             await arrivals(bergen, 10)
@@ -206,7 +218,7 @@ async def test_a_change_of_the_rules_also_stops_what_waits_in_the_journal(tmp_pa
         oslo.node("edge") as edge,
         end(oslo) as link,
     ):
-        await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+        await store(edge, edge.share(COUNTS), [1])
         await eventually(lambda: any(row.backlog for row in sites.status(folder_of(oslo, bergen)).routes))
         parts = parts_of(link)
         await declare(oslo, "bergen", table_of(replace(rules, routes=(BLOBS.address,)), relay=relay))
@@ -216,7 +228,7 @@ async def test_a_change_of_the_rules_also_stops_what_waits_in_the_journal(tmp_pa
         await eventually(
             lambda: any(parts.sealing.keyring.epochs.vector(COUNTS.addr.tokens, parts.me.clock.now_ms()))
         )
-        await store(edge, edge.share(BLOBS, contract="at_least_once"), [b"allowed"])
+        await store(edge, edge.share(BLOBS), [b"allowed"])
         async with end(bergen):
             await arrivals(bergen, 1, BLOBS)
             await eventually(lambda: sites.status(folder_of(oslo, bergen)).state == "blocked")
@@ -232,7 +244,7 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
         for number, mesh in enumerate(meshes):
             await connect(mesh, meshes[number - 1], relay, Rules(routes=(">",), keep_bytes=2**24))
             async with mesh.node("edge") as edge:
-                await store(edge, edge.share(COUNTS, contract="at_least_once"), [number])
+                await store(edge, edge.share(COUNTS), [number])
         ends = [(mesh, other) for mesh in meshes for other in meshes if mesh is not other]
         for mesh in meshes:
             await stack.enter_async_context(end(mesh))
@@ -241,7 +253,7 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
         async with meshes[0].node("office") as office:
             own, others = collect(office), collect(office, COUNTS.at_site("*"))
             for r in (COUNTS, COUNTS.at_site("*")):
-                office.read(r, name="all")
+                office.read(r)
             await eventually(lambda: sorted(values(own + others)) == [0, 1, 2])
             assert {(one.site, one.key, one.value) for one in others} == {
                 ("bergen", "bergen", 1),
@@ -249,7 +261,7 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
             }
         # The search that finds this route has seen the mirrors, too.
         async with meshes[0].node("edge") as edge:
-            await store(edge, edge.share(BLOBS, contract="at_least_once"), [b"last"])
+            await store(edge, edge.share(BLOBS), [b"last"])
         await arrivals(meshes[1], 1, BLOBS)
         assert {row.route for end in ends for row in sites.status(folder_of(*end)).routes} == {
             COUNTS.text,
@@ -264,7 +276,7 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
     async with pair(tmp_path, relay) as (oslo, bergen), oslo.node("edge") as edge:
         folder = folder_of(oslo, bergen)
         async with end(oslo):
-            await store(edge, edge.share(COUNTS, contract="at_least_once"), [7])
+            await store(edge, edge.share(COUNTS), [7])
             await eventually(lambda: any(row.backlog for row in sites.status(folder).routes))
         with open_journal(folder.journal) as journal:
             real = journal.parcel(journal.outgoing[COUNTS.address], 1)
@@ -294,7 +306,7 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
 async def test_the_commands_print_json_and_a_killed_end_resumes(tmp_path: Path, relay: str) -> None:
     async with site(tmp_path, "oslo") as oslo, site(tmp_path, "bergen") as bergen, oslo.node("edge") as edge:
         token = str(tmp_path / "token")
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         await declare(oslo, "bergen", f'relay = "{relay}"\nsends = ["edge/>"]\n')
         await declare(bergen, "oslo", "")
         invited = await command(oslo, "invite", "bergen", "--out", token)
@@ -339,11 +351,11 @@ async def test_a_route_that_becomes_shreddable_while_its_link_runs_stays_here(
             return sum(row.backlog for row in sites.status(folder).routes)
 
         async with oslo.node("edge") as edge:
-            await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+            await store(edge, edge.share(COUNTS), [1])
             await eventually(lambda: backlog() == 1)
         async with oslo.node("edge") as edge:
-            personal = route("edge", "line", "counts", schema=Schema.int(), shreddable=True)
-            await store(edge, edge.share(personal, contract="at_least_once"), [2])
+            personal = route("edge", "line", "counts", schema=Schema.int(), shreddable=True, keep="7d")
+            await store(edge, edge.share(personal), [2])
             await eventually(lambda: backlog() > 1 or "it is shreddable" in str(sites.status(folder)))
         assert backlog() == 1
 
@@ -359,7 +371,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
         end(oslo) as sending,
         end(bergen) as receiving,
     ):
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         mirror = mirror_of(COUNTS.addr, "oslo")
         await store(edge, shared, [1, 2], key="a")
         await shared.reached("replicated", WAIT_S)
@@ -434,7 +446,7 @@ async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: P
         for mesh in (oslo, *ring):
             last = await stack.enter_async_context(end(mesh))
         edge = await stack.enter_async_context(oslo.node("edge"))
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         events = collect(edge)
         for number in range(3):
             await store(edge, shared, [number])
@@ -470,7 +482,7 @@ async def test_why_and_traces_cross_a_link_as_far_as_its_routes_go(tmp_path: Pat
         end(bergen),
         asyncio.timeout(WAIT_S),
     ):
-        edge.share(COUNTS, contract="at_least_once")
+        edge.share(COUNTS)
         secret = edge.graph.publish(PRIVATE, 1, traceparent=f"00-{'ab' * 16}-{'cd' * 8}-01")
         order = office.graph.publish(route("office", "line", "order", schema=Schema.int()), 0)
         unsent = edge.graph.publish(BLOBS, b"", parents=[secret, order.id])
@@ -516,14 +528,14 @@ async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_valu
                 for name, r in routes.items():
                     await store(
                         edge,
-                        edge.share(r, contract="latest", keep_bytes=2**20),
+                        edge.share(r.with_options(keep=None, latest=True, keep_bytes=2**20)),
                         [cases[name][column]],
                         key="k",
                     )
                 written.append(edge.graph.latest(routes["last"]))
         async with oslo.node("edge") as first, bergen.node("edge") as second:
             # A restart writes a snapshot, which must not make Oslo's value the later one.
-            shared = first.share(routes["last"], contract="latest", keep_bytes=2**20)
+            shared = first.share(routes["last"].with_options(keep=None, latest=True, keep_bytes=2**20))
             got: dict[tuple[Node, str], list[Any]] = {}
             for node, order in ((first, (None, "bergen")), (second, ("oslo", None))):
                 for name, r in routes.items():
@@ -547,7 +559,7 @@ async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_valu
 
 @pytest.mark.parametrize("rule", ["last_writer", "max", "counter"])
 def test_a_merge_does_not_depend_on_the_order_of_the_sites(rule: Any) -> None:
-    r = route("edge", "line", "level", schema=Schema.float().merged(rule))
+    r = route("edge", "line", "level", schema=Schema.float().merged(rule), keep="7d")
     for numbers in ((1e16, 1.0, -1e16), (math.nan, 2.0, 2.0), (0.0, -0.0, math.nan)):
         written = [Written(Graph().publish(r, number), 7) for number in numbers]
         results = (merge(rule, order) for order in itertools.permutations(written))

@@ -13,7 +13,7 @@ from meshfold.mesh.store.sealing_queue import FRAME_EVENTS_MAX
 from meshfold.testing import SimulatedMesh
 from storing import COUNTS, collect, eventually, values
 
-DELAYED: Route[Any] = Route(COUNTS.addr, COUNTS.schema, contract="at_least_once", delay="1m")
+DELAYED: Route[Any] = COUNTS.with_options(delay="1m")
 
 
 async def test_the_events_of_a_minute_share_one_entry(simulated_mesh: SimulatedMesh) -> None:
@@ -52,7 +52,6 @@ def test_the_routes_that_match_and_a_copy_have_the_delay() -> None:
     "options",
     [
         {"delay": "1m"},
-        {"delay": "1m", "contract": "effectively_once"},
         {"delay": "2h", "keep": "7d"},
         {"delay": 0, "keep": "7d"},
     ],

@@ -1,4 +1,4 @@
-"""The durable contracts while nothing fails: real server, real files."""
+"""Durable routes while nothing fails: real server, real files."""
 
 from __future__ import annotations
 
@@ -20,7 +20,19 @@ from meshfold.mesh.rules.links import CARRYING
 from meshfold.mesh.store import Origin, Position, Retention, Sections
 from meshfold.security import Capability
 from node_parts import parts_of
-from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, store, values
+from storing import (
+    BLOBS,
+    COUNTS,
+    LATEST_COUNTS,
+    LIVE_COUNTS,
+    collect,
+    consume_all,
+    eventually,
+    grant,
+    read_all,
+    store,
+    values,
+)
 from waiting import WAIT_S
 
 
@@ -28,31 +40,28 @@ async def test_a_named_reader_resumes_while_the_producer_is_away(mesh: LocalMesh
     async with mesh.node("hub"):
         for numbers in (range(100), range(100, 200)):
             async with mesh.node("edge") as edge:
-                await store(edge, edge.share(COUNTS, contract="at_least_once"), numbers)
-            events = await read_all(mesh, name="billing")
+                await store(edge, edge.share(COUNTS), numbers)
+            events = await consume_all(mesh, name="billing")
             assert values(events) == list(numbers)
             assert not any("DELIVERY_DUPLICATED" in event.taints for event in events)
-        assert values(await read_all(mesh, name="audit")) == list(range(200))
+        assert values(await consume_all(mesh, name="audit")) == list(range(200))
 
 
 @pytest.mark.simulated
 async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("reader") as reader:
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         await store(edge, shared, range(5000))
         with pytest.raises(TransportTimeout, match="no named reader"):
             await shared.reached("stored", 0.05)
         stream = reader.graph.stream(COUNTS, capacity=64, overflow="block")
         live = collect(hub)
-        reader.read(COUNTS, name="billing")
-        await hub.read(COUNTS).ready(WAIT_S)
+        reader.read(COUNTS)
+        await hub.read(LIVE_COUNTS).ready(WAIT_S)
         for number in range(5100):
             assert (await anext(stream)).value == number
             if number < 5000 and not number % 50:
                 edge.graph.publish(COUNTS, 5000 + number // 50)
-        # Until then, the last event is not finished.
-        stream.close()
-        await shared.reached("stored", WAIT_S)
         await eventually(lambda: values(live[-1:]) == [5099])
         flow = await reader.query(ROWS, AskRows(ACCOUNTING), node="reader")
         assert [(row.offered, row.delivered, row.unexplained) for row in flow.flow] == [(5100, 5100, 0)]
@@ -60,7 +69,7 @@ async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: Loc
 
 async def test_since_names_the_first_event(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         await store(edge, shared, (1, 2, 3))
         between = datetime.now(UTC)
         await store(edge, shared, (4, 5, 6))
@@ -72,7 +81,7 @@ async def test_since_names_the_first_event(mesh: LocalMesh) -> None:
 async def test_large_events_are_stored_sealed_and_metadata_readers_get_no_payload(mesh: LocalMesh) -> None:
     blobs = [b"top secret", os.urandom(3_000_000), b"last"]
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await store(edge, edge.share(BLOBS, contract="at_least_once"), blobs)
+        await store(edge, edge.share(BLOBS), blobs)
         assert values(await read_all(mesh, BLOBS)) == blobs
         await grant(mesh, operator, "outsider", Action.META_READ, BLOBS)
         events = await read_all(mesh, BLOBS, "outsider")
@@ -80,15 +89,13 @@ async def test_large_events_are_stored_sealed_and_metadata_readers_get_no_payloa
     assert not any(b"top secret" in one.read_bytes() for one in mesh.state_dir.rglob("*") if one.is_file())
 
 
-async def test_effectively_once_continues_with_the_state_of_its_operators(mesh: LocalMesh) -> None:
-    sums = route("adder", "line", "sums", schema=Schema.int())
+async def test_a_pipeline_continues_with_the_state_of_its_operators(mesh: LocalMesh) -> None:
+    sums = route("adder", "line", "sums", schema=Schema.int(), keep="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         for numbers in ((1, 2), (3, 4)):
             async with mesh.node("adder") as adder:
-                adder.share(sums, contract="effectively_once")
-                adder.graph.pipe(COUNTS).scan(lambda total, value: total + value, 0).into(sums)
-                adder.read(COUNTS, contract="effectively_once", name="sums")
+                adder.pipe(COUNTS).scan(lambda total, value: total + value, 0).into(sums)
                 await store(edge, shared, numbers)
                 await shared.reached("stored", WAIT_S)
         assert values(await read_all(mesh, sums)) == [1, 3, 6, 10]
@@ -98,10 +105,10 @@ async def test_latest_has_the_values_of_all_runs_while_the_owner_is_away(mesh: L
     async with mesh.node("hub"):
         for run, keys in enumerate(("abc", "bd")):
             async with mesh.node("edge") as edge:
-                shared = edge.share(COUNTS, contract="latest")
+                shared = edge.share(LATEST_COUNTS)
                 for key in keys:
                     await store(edge, shared, (-1, run), key)
-        events = await read_all(mesh, contract="latest")
+        events = await read_all(mesh, latest=True)
         assert sorted((event.key or "", event.value) for event in events) == [
             ("a", 0),
             ("b", 1),
@@ -116,15 +123,15 @@ async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) 
     async with mesh.node("hub") as hub, mesh.node("edge") as old, mesh.node("operator") as operator:
         await grant(mesh, operator, "spare", Action.OWN)
         seen = collect(hub)
-        reader = hub.read(COUNTS, contract="latest")
+        reader = hub.read(COUNTS, latest=True)
         await reader.ready(WAIT_S)
         async with old.election("line").lead() as lease:
-            stale = old.share(COUNTS, contract="latest", token=lease.token)
+            stale = old.share(LATEST_COUNTS, token=lease.token)
         await store(old, stale, [1], "a")
         await store(old, stale, [1], "b")
         async with mesh.node("spare") as new:
             async with new.election("line").lead() as lease:
-                fresh = new.share(COUNTS, contract="latest", token=lease.token)
+                fresh = new.share(LATEST_COUNTS, token=lease.token)
             await store(new, fresh, [2], "a")
             with pytest.raises(Fenced):
                 await store(old, stale, [3], "a")
@@ -137,7 +144,7 @@ async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) 
             await store(new, fresh, [5], "c")
         await eventually(lambda: 5 in values(seen))
         assert values(seen) == [1, 1, 2, 5]
-        assert {one.key: one.value for one in await read_all(mesh, contract="latest")} == {
+        assert {one.key: one.value for one in await read_all(mesh, latest=True)} == {
             "a": 2,
             "b": 1,
             "c": 5,
@@ -193,31 +200,29 @@ async def test_a_history_may_have_more_incarnations_than_the_engine_tracks(mesh:
             await log.append(COUNTS, batch, origin=Origin.logical(b"", number.to_bytes(8)))
         assert values(await read_all(mesh)) == list(range(300))
         with pytest.raises(SchemaMismatch):
-            await read_all(mesh, route("edge", "line", "counts", schema=Schema.str()))
+            await read_all(mesh, route("edge", "line", "counts", schema=Schema.str(), keep="7d"))
 
 
 async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
-    shares: list[dict[str, Any]] = [
-        {"keep": "1d"},
-        {"contract": "latest", "keep": "1d"},
-        {"contract": "at_least_once", "keep": "a week"},
-        {"contract": "at_least_once", "keep_bytes": 5},
-        {"contract": "at_least_once", "keep_events": 0},
-    ]
-    reads: list[dict[str, Any]] = [
-        {"since": "yesterday"},
-        {"since": 0},
-        {"since": datetime.now(UTC).replace(tzinfo=None)},
-        {"contract": "effectively_once"},
-        {"contract": "at_most_once", "name": "billing"},
-    ]
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        for call, cases in ((edge.share, shares), (edge.read, reads)):
-            for options in cases:
-                with pytest.raises(WiringError):
-                    call(COUNTS, **options)
+        cases: list[tuple[Any, Any, dict[str, Any], str]] = [
+            (edge.share, LIVE_COUNTS, {"outbox_bytes": 2**20}, "keep="),
+            (edge.share, COUNTS, {"outbox_bytes": 5}, "at least"),
+            (edge.share, LATEST_COUNTS, {"outbox_bytes": 2**20}, "keep_bytes="),
+            (edge.read, LIVE_COUNTS, {"since": "first"}, "keep="),
+            (edge.read, LIVE_COUNTS, {"latest": True}, "keep="),
+            (edge.on, LIVE_COUNTS, {"since": "last"}, "keep="),
+            (edge.read, LATEST_COUNTS, {"since": "last"}, "latest values"),
+            *(
+                (edge.read, COUNTS, {"since": since}, "not a place")
+                for since in ("yesterday", 0, datetime.now(UTC).replace(tzinfo=None))
+            ),
+        ]
+        for call, r, options, message in cases:
+            with pytest.raises(WiringError, match=message):
+                call(r, **options)
         with pytest.raises(WiringError, match="does not store"):
-            edge.share(COUNTS).reached("durable")
+            edge.share(LIVE_COUNTS).reached("durable")
         assert not list(mesh.state_dir.rglob("durable.db")) and not list(mesh.state_dir.rglob("MF_*"))
 
 
@@ -230,7 +235,7 @@ async def test_only_a_link_that_carries_the_route_can_report_events_as_replicate
         mesh.node("link-blind") as blind,
         mesh.node("link-oslo") as link,
     ):
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         producer = parts_of(edge).me.identity
         await store(edge, shared, [1])
         query = Acknowledge(COUNTS.address, edge.graph.incarnation, 1, "replicated")
@@ -245,10 +250,10 @@ async def test_only_a_link_that_carries_the_route_can_report_events_as_replicate
 async def test_no_level_is_reached_before_the_disk_and_each_call_has_its_own_timeout(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    own = route("hub", "line", "own", schema=Schema.int())
+    own = route("hub", "line", "own", schema=Schema.int(), keep="7d")
     disk = threading.Event()
     async with mesh.node("hub") as hub:
-        shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
+        shared = await hub.share(own).ready(WAIT_S)
         monkeypatch.setattr("meshfold.mesh.store.row_log.RowLog.append", lambda *_: False)
         monkeypatch.setattr(
             "meshfold.mesh.store.row_log.RowLog.is_fresh", property(lambda _: not disk.wait(WAIT_S))

@@ -17,7 +17,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from meshfold.core import Schema, route
+from meshfold.core import Event, Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, QueueFull, StoreUnavailable, TransportTimeout
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, MessageHandler
@@ -42,8 +42,12 @@ from store_faults import MIB, api, confirmed, state_of, stream_shrinks
 from storing import (
     BLOBS,
     COUNTS,
+    LATEST_COUNTS,
+    LIVE_COUNTS,
     POLL_S,
     collect,
+    consume,
+    consume_all,
     eventually,
     grant,
     read_all,
@@ -57,16 +61,15 @@ from waiting import WAIT_S
 from benchmarks.cluster import clustered
 from benchmarks.takeover import takeover
 
-SUMS = route("adder", "line", "sums", schema=Schema.int())
+SUMS = route("adder", "line", "sums", schema=Schema.int(), keep="7d")
 ADDER = """
 import sys
 from meshfold.core import Schema, route
 from meshfold.mesh import Node
-counts, sums = route("edge", "line", "counts", schema=Schema.int()), route("adder", "line", "sums", schema=Schema.int())
+counts = route("edge", "line", "counts", schema=Schema.int(), keep="7d")
+sums = route("adder", "line", "sums", schema=Schema.int(), keep="7d")
 with Node.open("adder") as node:
-    node.share(sums, contract="effectively_once")
-    node.graph.pipe(counts).scan(lambda total, value: total + value, 0).into(sums)
-    node.read(counts, contract="effectively_once", name="sums")
+    node.pipe(counts).scan(lambda total, value: total + value, 0).into(sums)
     sys.stdin.read()
 """
 
@@ -89,9 +92,9 @@ async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Pa
             shutil.copytree(tmp_path / "backup", folder)
 
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        seen = collect(hub)
-        shared = edge.share(COUNTS, contract="at_least_once")
-        hub.read(COUNTS, name="live")
+        seen: list[Event[Any]] = []
+        shared = edge.share(COUNTS)
+        consume(hub, seen)
         await store(edge, shared, range(10))
         if loss == "rolled back":
             await confirmed(shared)
@@ -110,20 +113,20 @@ async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Pa
 async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            shared = edge.share(COUNTS, contract="at_least_once")
+            shared = edge.share(COUNTS)
             for number in range(3):
                 await store(edge, shared, [number])
             await confirmed(shared)
         second = await api(hub, "MSG.GET", seq=2, next_by_subj=parts_of(hub).connection.subjects.every("s"))
         await api(hub, "MSG.DELETE", seq=second["message"]["seq"])
-        seen = collect(hub)
-        reader = hub.read(COUNTS, name="billing")
+        seen: list[Event[Any]] = []
+        reader = consume(hub, seen)
         await eventually(lambda: len(seen) == 2)
         assert reader.counters["dropped"] == {"link_loss": 1}
         await reader.close()
-        hub.read(COUNTS, name="billing")
+        consume(hub, seen)
         async with mesh.node("edge") as edge:
-            edge.share(COUNTS, contract="at_least_once")
+            edge.share(COUNTS)
             await eventually(lambda: len(seen) == 3)
         assert values(seen) == [0, 2, 1] and "ORDER_POSSIBLY_OUT_OF_ORDER" in seen[2].taints
 
@@ -148,7 +151,7 @@ async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
 
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("reader") as reader:
         lose(edge, 2)
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         for number in range(4):
             await store(edge, shared, [number])
         # One in the middle, and then the last one, which only a heartbeat reveals.
@@ -162,30 +165,35 @@ async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
 async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalMesh, tmp_path: Path) -> None:
     folder = mesh.state_dir / "nodes" / "reader"
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         async with mesh.node("reader") as reader:
-            stream = reader.graph.stream(COUNTS, overflow="block")
-            bridge = reader.read(COUNTS, name="billing")
+            entered = asyncio.Event()
+            may_return = asyncio.Event()
+
+            @reader.on(COUNTS)
+            async def billing(number: int) -> None:
+                if number == 2:
+                    entered.set()
+                    await may_return.wait()
+
             await store(edge, shared, [1])
-            await anext(stream)
-            # Asking for the next event finishes this one.
-            assert stream.poll() is None
             await shared.reached("stored", WAIT_S)
             await store(edge, shared, [2])
-            await eventually(lambda: bridge.counters["delivered"] == 2)
+            await eventually(entered.is_set)
             crashed = {one: one.read_bytes() for one in folder.glob("durable.db*")}
+            may_return.set()
         for path, content in crashed.items():
             path.write_bytes(content)
-        (event,) = await read_all(mesh, name="billing")
+        (event,) = await consume_all(mesh)
         assert event.value == 2 and "DELIVERY_DUPLICATED" in event.taints
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
-async def test_effectively_once_gives_the_same_results_after_kills_and_a_full_disk(mesh: LocalMesh) -> None:
+async def test_a_pipeline_gives_the_same_results_after_kills_and_a_full_disk(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         seen = collect(hub, SUMS)
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         hub.read(SUMS, since="first")
 
         async def progress() -> None:
@@ -228,9 +236,9 @@ async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
     monkeypatch.setattr("meshfold.mesh.store.sender.VERIFY_S", 2 * WAIT_S)
     monkeypatch.setattr("meshfold.mesh.store.writer.IDLE_S", 2 * WAIT_S)
     async with mesh.node("hub") as hub:
-        own = route("hub", "line", "own", schema=Schema.int())
+        own = route("hub", "line", "own", schema=Schema.int(), keep="7d")
         log = parts_of(hub).store.routes.log
-        shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
+        shared = await hub.share(own).ready(WAIT_S)
         monkeypatch.setattr(log, "declare", lambda *_, **__: asyncio.Event().wait())
         restart_server(mesh, lambda _: None)
         await eventually(lambda: log.jetstream.reconnected_at)
@@ -249,7 +257,7 @@ async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_orde
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
-            shared = spare.share(COUNTS, contract="at_least_once")
+            shared = spare.share(COUNTS)
             for number in (1, 2, 3):
                 await store(spare, shared, [number])
             await confirmed(shared)
@@ -262,8 +270,8 @@ async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
 ) -> None:
     monkeypatch.setattr(outgoing, "STAGED_MAX", 1)
     async with mesh.node("hub") as hub:
-        own = route("hub", "line", "own", schema=Schema.int())
-        shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
+        own = route("hub", "line", "own", schema=Schema.int(), keep="7d")
+        shared = await hub.share(own).ready(WAIT_S)
         with monkeypatch.context() as full:
             write = Mock(side_effect=StoreUnavailable("the disk is full", because="full"))
             full.setattr("meshfold.mesh.store.local_store.LocalStore.write", write)
@@ -285,7 +293,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
-            shared = spare.share(COUNTS, contract="at_least_once")
+            shared = spare.share(COUNTS)
             log = parts_of(spare).store.routes.log
             await store(spare, shared, [1, 2])
             await confirmed(shared)
@@ -319,9 +327,9 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
 
 @pytest.mark.slow
 async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
-    r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True)
+    r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True, keep="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
-        shared = edge.share(r, contract="at_least_once")
+        shared = edge.share(r)
         parts = parts_of(edge)
         await store(edge, shared, [1])
         epoch = parts.sealing.keyring.epochs.vector(r.addr.tokens, parts.me.clock.now_ms())[-1]
@@ -338,7 +346,7 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
 @pytest.mark.slow
 async def test_a_member_can_neither_command_the_store_nor_change_another_route(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("liar") as liar:
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         parts = parts_of(liar)
         await store(edge, shared, [1])
         await confirmed(shared)
@@ -394,9 +402,9 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
     monkeypatch.setattr(scrubber, "EVERY_S", 0.2)
     monkeypatch.setattr(scrubber, "PAUSE_S", 0.2)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
-        reader = hub.read(BLOBS, name="slow")
-        shared = edge.share(BLOBS, contract="at_least_once", **limit)
+        await store(edge, edge.share(COUNTS), [1])
+        reader = consume(hub, [], BLOBS)
+        shared = edge.share(BLOBS.with_options(**limit))
         await reader.ready(WAIT_S)
         await store(edge, shared, [b"first"])
         await shared.reached("stored", WAIT_S)
@@ -404,8 +412,9 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
         for _ in range(30):
             await store(edge, shared, [os.urandom(100_000)])
         await stream_shrinks(hub, "bytes", MIB + 10_000)
-        seen = collect(hub, BLOBS)
-        reader = await hub.read(BLOBS, name="slow").ready(WAIT_S)
+        seen: list[Event[Any]] = []
+        reader = consume(hub, seen, BLOBS)
+        await reader.ready(WAIT_S)
         await store(edge, shared, [b"last"])
         await eventually(lambda: values(seen[-1:]) == [b"last"] and shared.counters["outbox_bytes"] <= MIB)
         assert reader.counters["dropped"] == {"expired": 31 - len(seen)}
@@ -421,7 +430,7 @@ async def test_a_full_store_refuses_events_and_loses_none(
     monkeypatch.setattr(sealing_queue, "TAP_EVENTS_MAX", 4)
     blob = os.urandom(2 * MIB)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = await edge.share(BLOBS, contract="at_least_once", outbox_bytes=MIB).ready(WAIT_S)
+        shared = await edge.share(BLOBS, outbox_bytes=MIB).ready(WAIT_S)
         config = (await api(hub, "INFO"))["config"]
         await api(hub, "UPDATE", **config | {"max_bytes": MIB})
         with pytest.raises(StoreUnavailable, match="store is full"):
@@ -440,9 +449,9 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
     keys = [f"key-{number}" for number in range(10_000)]
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("edge") as edge:
-            await store(edge, edge.share(COUNTS, contract="latest"), [-1], "old")
+            await store(edge, edge.share(LATEST_COUNTS), [-1], "old")
         async with mesh.node("edge") as edge:
-            shared = edge.share(COUNTS, contract="latest")
+            shared = edge.share(LATEST_COUNTS)
             for turn in range(14, 20):
                 edge.graph.publish_many(COUNTS, [turn] * len(keys), keys=keys)
             await shared.reached("durable", WAIT_S)
@@ -451,12 +460,12 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
                 parts = parts_of(reader)
                 await eventually(lambda: parts.sealing.keyring.epochs.vector((), parts.me.clock.now_ms())[0])
             async with mesh.node("reader") as reader:
-                bridge = reader.read(COUNTS, contract="latest")
+                bridge = reader.read(COUNTS, latest=True)
                 await eventually(lambda: bridge.state == "ready" and shared.counters["outbox_bytes"] < MIB)
             await stream_shrinks(hub, "bytes", MIB)
             restart_server(mesh)
             await store(edge, shared, [99], keys[0])
-        events = await read_all(mesh, contract="latest")
+        events = await read_all(mesh, latest=True)
         assert len(events) == len(keys) + 1
         assert {one.key: one.value for one in events} == dict.fromkeys(keys, 19) | {"old": -1, keys[0]: 99}
 
@@ -468,7 +477,7 @@ async def test_any_voter_keeps_the_store_and_one_alone_serves_readers(three: Loc
     await voters.start(*NAMES)
     try:
         async with three.node("edge") as edge, three.node("reader") as reader:
-            shared = edge.share(COUNTS, contract="at_least_once")
+            shared = edge.share(COUNTS)
             for number in range(2):
                 await store(edge, shared, [number])
                 await confirmed(shared)
@@ -491,7 +500,7 @@ async def test_other_servers_work_or_say_what_is_missing(
     try:
         mesh.announce(f"nats://127.0.0.1:{await server.port()}")
         async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-            shared = edge.share(BLOBS, contract="at_least_once")
+            shared = edge.share(BLOBS)
             blobs = [bytes(500_000)] * 12
             if flags:
                 await store(edge, shared, blobs)
@@ -501,8 +510,8 @@ async def test_other_servers_work_or_say_what_is_missing(
                 with pytest.raises(ConfigError, match="need JetStream"):
                     await bridge.ready(WAIT_S)
             assert "need JetStream" in judge_store({}, await inspect_store(edge))[0]
-            edge.share(COUNTS)
-            await hub.read(COUNTS).ready(WAIT_S)
+            edge.share(LIVE_COUNTS)
+            await hub.read(LIVE_COUNTS).ready(WAIT_S)
     finally:
         server.stop()
 
@@ -513,9 +522,9 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
 ) -> None:
     with clustered(mesh) as servers:
         async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-            seen = collect(hub)
-            shared = edge.share(COUNTS, contract="at_least_once")
-            hub.read(COUNTS, name="live")
+            seen: list[Event[Any]] = []
+            shared = edge.share(COUNTS)
+            consume(hub, seen)
             await store(edge, shared, range(10))
             info = await api(hub, "INFO")
             assert info["config"]["num_replicas"] == 3
@@ -533,7 +542,7 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
 
 async def stores_a_payload(owner: Node, reader: Node, folder: Path) -> None:
     (folder / "file").write_bytes(b"scan")
-    owner.share(BLOBS, contract="at_least_once")
+    owner.share(BLOBS)
     event = owner.graph.payloads.publish_file(BLOBS, folder / "file")
     await owner.store_payload(event, WAIT_S)
     owner.graph.payloads.evict(event)
@@ -558,12 +567,12 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
 
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            shared = edge.share(COUNTS, contract="at_least_once", keep="1h", keep_events=50)
+            shared = edge.share(COUNTS.with_options(keep="1h", keep_events=50))
             await store(edge, shared, range(7))
             await confirmed(shared)
         shown = await run("route", "show", COUNTS.text)
         assert shown["keep"] == {"age_s": 3600, "size_bytes": 256 * MIB, "events": 50}
-        assert (shown["contract"], shown["stored"]["events"]) == ("at_least_once", 7)
+        assert ("latest" in shown, shown["stored"]["events"]) == (False, 7)
         (row,) = [one for one in (await run("doctor"))["checks"] if one["name"] == "store"]
         assert "sync_interval always" in row["detail"] and not row["warn"]
         assert (await run("route", "purge", COUNTS.text, "--yes"))["events"] == 7
@@ -608,7 +617,7 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
     monkeypatch.setattr("meshfold.core.concurrency.tasks.AGAIN_S", 0.05)
     async with mesh.node("hub"), mesh.node("edge") as edge, asyncio.timeout(WAIT_S):
         monkeypatch.setattr(parts_of(edge).store.routes.log, "declare", declare)
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         await asking.wait()
         await shared.close()
 
@@ -629,7 +638,7 @@ async def test_a_damaged_store_is_noticed_and_refilled(
         monkeypatch.setattr(scrubber, "PAUSE_S", 0.2)
     blobs = [os.urandom(20_000) for _ in range(3)]
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = edge.share(BLOBS, contract="at_least_once")
+        shared = edge.share(BLOBS)
         for blob in blobs:
             await store(edge, shared, [blob])
         await confirmed(shared)
@@ -649,7 +658,7 @@ async def test_a_reader_whose_queue_overflows_loses_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         for number in range(6):
             await store(edge, shared, [number])
         monkeypatch.setattr(entry_reader, "QUEUE_BYTES_MAX", 1000)
@@ -663,7 +672,7 @@ async def test_a_reader_whose_queue_overflows_loses_nothing(
 async def test_a_killed_server_loses_nothing_and_ends_the_requests_under_way(mesh: LocalMesh) -> None:
     assert mesh.server is not None
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         await store(edge, shared, [1])
         await shared.close()
         pid = mesh.server.pid
@@ -686,7 +695,7 @@ async def test_an_entry_that_a_busy_server_refuses_is_sent_again(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        shared = await edge.share(COUNTS).ready(WAIT_S)
         publish = edge.transport.publish
         refusals = [b'{"error":{"code":429,"err_code":10167,"description":"too many requests"}}']
 
@@ -711,7 +720,7 @@ async def test_doctor_finds_a_server_that_is_not_strict(
     )
     mesh.restart_server()
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        await edge.share(COUNTS).ready(WAIT_S)
         assert "strict: false" in judge_store(hub.transport.server, await inspect_store(hub))[1]
 
 
@@ -720,7 +729,7 @@ async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -
         async with mesh.node("edge") as edge:
             seen = collect(hub)
             hub.read(COUNTS, since="first")
-            await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+            await store(edge, edge.share(COUNTS), [1])
         await eventually(lambda: seen and parts_of(hub).trust.directory.silent(seen[0].producer))
         for clean in (True, False):
             parts_of(hub).bridges.producer_ended(seen[0].producer, seen[0].incarnation, clean=clean)

@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from meshfold.core import Schema, route
+from meshfold.core import Event, Schema, route
 from meshfold.core.errors import FrameRejected, GrantDenied
 from meshfold.mesh import Node
 from meshfold.mesh.protocol.keys import EARLIER_KEY, FetchEarlierKey
 from meshfold.security.epochs import ZERO
 from meshfold.testing import SimulatedMesh
 from node_parts import control_of, parts_of
-from storing import COUNTS, collect, store, values
+from storing import COUNTS, collect, consume, store, values
 
-SETPOINT = route("edge", "line", "setpoint", schema=Schema.int())
+SETPOINT = route("edge", "line", "setpoint", schema=Schema.int(), latest=True)
 READER = """
 [roles.office]
 reads = ["*/line/*"]
@@ -36,7 +36,7 @@ async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_acros
     mesh = simulated_mesh
     edge, _ = await mesh.start("edge", "office")
     await mesh.stop("office")
-    shared = edge.share(COUNTS, contract="at_least_once", keep="forever")
+    shared = edge.share(COUNTS.with_options(keep="forever"))
     for number, pattern in enumerate((">", COUNTS.text, "read.logical.edge.>")):
         await store(edge, shared, [number])
         await rotate(mesh, pattern)
@@ -50,7 +50,7 @@ async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_acros
     await mesh.start("hub")
     office = await mesh.start("office")
     counts = collect(office)
-    office.read(COUNTS, name="billing")
+    office.read(COUNTS)
     await mesh.until(lambda: len(counts) == 4)
     assert values(counts) == [0, 1, 2, 3]
 
@@ -61,8 +61,8 @@ async def test_a_new_reader_begins_behind_what_was_stored_before_its_right(
 ) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
-    shared = edge.share(COUNTS, contract="at_least_once")
-    setpoints = edge.share(SETPOINT, contract="latest")
+    shared = edge.share(COUNTS)
+    setpoints = edge.share(SETPOINT)
     await store(edge, shared, [1])
     await store(edge, setpoints, [900])
     await mesh.advance(3)
@@ -71,9 +71,9 @@ async def test_a_new_reader_begins_behind_what_was_stored_before_its_right(
     office = await mesh.start("office")
     # The values of a `latest` route would be wrong without their beginning.
     with pytest.raises(GrantDenied, match="reads_since = 2030-01-01"):
-        await office.read(SETPOINT, contract="latest").ready()
+        await office.read(SETPOINT).ready()
     edge = await mesh.start("edge")
-    await store(edge, edge.share(COUNTS, contract="at_least_once"), [2])
+    await store(edge, edge.share(COUNTS), [2])
     await rotate(mesh)
     counts = collect(office)
     bridge = office.read(COUNTS, since="first")
@@ -92,8 +92,8 @@ async def test_a_right_that_had_a_break_begins_again_and_its_reader_stops_at_the
 ) -> None:
     mesh = simulated_mesh
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(COUNTS, contract="at_least_once")
-    office.read(COUNTS, name="billing")
+    shared = edge.share(COUNTS)
+    consume(office, [])
     await store(edge, shared, [1])
     await shared.reached("stored")
     grants = list(parts_of(office).me.grants)
@@ -105,9 +105,9 @@ async def test_a_right_that_had_a_break_begins_again_and_its_reader_stops_at_the
     await mesh.command(f"grant issue office {COUNTS.text} --action META_READ --action PAYLOAD_OPEN")
     await store(edge, shared, [3])
     office = await mesh.start("office")
-    counts = collect(office)
+    counts: list[Event[Any]] = []
     with pytest.raises(GrantDenied, match="stored before it got its right"):
-        await office.read(COUNTS, name="billing").ready()
+        await consume(office, counts).ready()
     await mesh.command(f"grant issue office {COUNTS.text} --action REPLAY_READ")
     await mesh.until(lambda: values(counts) == [2, 3])
 

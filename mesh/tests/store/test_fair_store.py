@@ -38,7 +38,7 @@ from storing import BLOBS, COUNTS, collect, store, values
 
 T = TypeVar("T")
 
-OFFICE = route("office", "line", "blobs", schema=Schema.bytes())
+OFFICE = route("office", "line", "blobs", schema=Schema.bytes(), keep="7d")
 
 
 def inside(node: Node, call: Coroutine[Any, Any, T]) -> Reply[T]:
@@ -88,8 +88,8 @@ async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_i
         assert state is not None
         return state.retention
 
-    await store(edge, edge.share(COUNTS, contract="at_least_once", keep="forever", keep_bytes=MIB), range(5))
-    await store(script, script.share(COUNTS, contract="at_least_once", keep="2s", keep_events=1), [5])
+    await store(edge, edge.share(COUNTS.with_options(keep="forever", keep_bytes=MIB)), range(5))
+    await store(script, script.share(COUNTS.with_options(keep="2s", keep_events=1)), [5])
     assert "edge/line/counts is kept for ever, up to 256 MiB, and not for 2 s" in caplog.text
     with pytest.raises(WiringError, match="only its retention"):
         await inside(script, parts_of(script).store.routes.log.trim(COUNTS, 2))
@@ -109,7 +109,7 @@ async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_i
     await mesh.command("route keep edge/line/counts --unpin")
     await inside(edge, log.declare(COUNTS, "at_least_once", Retention(60)))
     assert await retention() == Retention(60)
-    await edge.share(BLOBS, contract="latest").ready()
+    await edge.share(BLOBS.with_options(keep=None, latest=True)).ready()
     assert (
         "holds a state" in (await mesh.command("route keep edge/line/blobs --for 2s --yes", check=False)).err
     )
@@ -136,7 +136,7 @@ async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated
     disk = disk_of(mesh)
     disk.capacity_bytes = 24 * MIB
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(BLOBS, contract="at_least_once", keep="forever", keep_bytes=2**40)
+    shared = edge.share(BLOBS.with_options(keep="forever", keep_bytes=2**40))
     blobs = await fill_quota(edge, shared, MIB)
     blobs.append(b"last")
     edge.graph.publish(BLOBS, blobs[-1])
@@ -145,7 +145,7 @@ async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated
     assert not disk.reserved_bytes
     assert "the store is full for edge" in (await mesh.command("status", check=False)).out
 
-    other = office.share(OFFICE, contract="at_least_once")
+    other = office.share(OFFICE)
     await store(office, other, [os.urandom(2 * MIB)])
     await confirmed(other)
     with pytest.raises(GrantDenied):
@@ -169,7 +169,7 @@ async def test_a_node_that_ignores_its_quota_loses_only_what_was_not_confirmed(
     disk = disk_of(mesh)
     disk.capacity_bytes = 32 * MIB
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(COUNTS, contract="at_least_once")
+    shared = edge.share(COUNTS)
     await store(edge, shared, [1])
     await confirmed(shared)
     quota_bytes = (await usage_of(mesh)).nodes[0].limit_bytes
@@ -181,7 +181,7 @@ async def test_a_node_that_ignores_its_quota_loses_only_what_was_not_confirmed(
         await mesh.advance(0.2)
     await mesh.advance(10)
     assert quota_bytes < disk.size_bytes <= quota_bytes + 6 * MIB
-    await store(office, office.share(OFFICE, contract="at_least_once"), [os.urandom(2 * MIB)])
+    await store(office, office.share(OFFICE), [os.urandom(2 * MIB)])
 
     # The next leader counts the whole stream again, under a quota that allows nothing.
     await mesh.command("store quota edge 0B")
@@ -223,10 +223,10 @@ async def test_purge_and_retention_work_after_a_restart_on_a_fuller_disk(
     mesh = simulated_mesh
     disk = disk_of(mesh)
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(BLOBS, contract="at_least_once")
+    shared = edge.share(BLOBS)
     await store(edge, shared, [os.urandom(6 * MIB)])
     await confirmed(shared)
-    other = office.share(OFFICE, contract="at_least_once", keep="30s")
+    other = office.share(OFFICE.with_options(keep="30s"))
     await store(office, other, [os.urandom(MIB)])
     await confirmed(other)
     await mesh.stop("edge")
@@ -261,7 +261,7 @@ async def test_a_member_with_its_replicas_gets_half_of_the_consumers_that_others
     await mesh.stop("guest")
     mesh.add_replicas("guest", "first", "second")
     guest, replica = await mesh.start("first", "second")
-    await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+    await store(edge, edge.share(COUNTS), [1])
     held = [await open_consumer(node) for node in (guest, replica) * 5]
     with pytest.raises(WouldBlock, match="quota"):
         await open_consumer(guest)

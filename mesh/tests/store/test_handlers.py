@@ -13,9 +13,9 @@ from meshfold.core import Event, Rejected, Retry, Route, Schema, route
 from meshfold.core.errors import TransportTimeout, WiringError
 from meshfold.mesh import Bridge, Handler, Node
 from meshfold.testing import SimulatedMesh
-from storing import COUNTS
+from storing import COUNTS, LIVE_COUNTS
 
-NEWER = Route(COUNTS.addr, Schema.of(str, version=2))
+NEWER = Route(COUNTS.addr, Schema.of(str, version=2)).with_options(keep="7d")
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def mesh(simulated_mesh: SimulatedMesh) -> SimulatedMesh:
 
 
 async def stored(edge: Node, numbers: range, keys: int = 0) -> Bridge:
-    shared = edge.share(COUNTS, contract="at_least_once")
+    shared = edge.share(COUNTS)
     edge.graph.publish_many(COUNTS, list(numbers), keys=[str(n % keys) for n in numbers] if keys else None)
     await shared.reached("durable")
     return shared
@@ -179,9 +179,11 @@ async def test_an_event_that_ends_the_process_becomes_a_dead_letter(mesh: Simula
 async def test_on_a_live_route_a_failure_is_counted_and_not_repeated(mesh: SimulatedMesh) -> None:
     mesh.allow_failures("ZeroDivisionError")
     edge, office = await mesh.start("edge", "office")
-    await edge.share(COUNTS).ready()
+    await edge.share(LIVE_COUNTS).ready()
     results: list[float] = []
-    handler: Handler[int, Any] = office.on(COUNTS, name="divide")(lambda number: results.append(6 / number))
+    handler: Handler[int, Any] = office.on(LIVE_COUNTS, name="divide")(
+        lambda number: results.append(6 / number)
+    )
     await handler.ready()
     edge.graph.publish_many(COUNTS, [1, 0, 2])
     await mesh.advance(10)
@@ -211,8 +213,6 @@ async def test_handlers_of_one_route_have_their_own_positions_and_get_the_events
     await mesh.until(lambda: calls == {"first": 3, "second": 3})
     with pytest.raises(WiringError, match="named first already"):
         edge.on(COUNTS, name="first")(print)
-    with pytest.raises(WiringError, match="named first already"):
-        edge.read(COUNTS, name="first")
 
 
 async def test_a_coroutine_that_a_plain_function_returns_is_awaited(mesh: SimulatedMesh) -> None:
@@ -243,8 +243,7 @@ def _generator(_: int) -> Any:
         (print, {"linger": 1}),
         (print, {"batch": 2, "linger": "soon"}),
         (print, {"retry": 5}),
-        (print, {"contract": "latest"}),
-        (print, {"contract": "at_most_once", "since": "last"}),
+        (print, {"since": "yesterday"}),
     ],
 )
 async def test_what_cannot_be_a_handler_is_refused(
@@ -264,7 +263,7 @@ async def test_a_handler_waits_for_a_newer_program_and_puts_its_events_aside_aft
     saved: list[int] = []
     handler = office.on(COUNTS, name="save")(saved.append)
     edge = await mesh.restart("edge")
-    shared = edge.share(NEWER, contract="at_least_once")
+    shared = edge.share(NEWER)
     edge.graph.publish_many(NEWER, ["a", "b"])
     await shared.reached("durable")
     await mesh.advance(30)
@@ -281,31 +280,11 @@ async def test_a_handler_waits_for_a_newer_program_and_puts_its_events_aside_aft
     await mesh.until(lambda: texts == ["a", "b"])
 
 
-async def test_a_named_reader_waits_for_the_handler_of_a_route_that_it_feeds(mesh: SimulatedMesh) -> None:
-    derived = Route.parse("office/line/derived", schema=Schema.int())
-    edge, office = await mesh.start("edge", "office")
-    shared = await stored(edge, range(3))
-    database = asyncio.Event()
-
-    @office.on(derived, concurrency=3)
-    async def save(number: int) -> None:
-        if number == 1:
-            await database.wait()
-
-    office.graph.pipe(COUNTS).into(derived)
-    office.read(COUNTS, name="billing")
-    with pytest.raises(TransportTimeout):
-        await shared.reached("stored", 10)
-    assert save.counters["handled"] == 2
-    database.set()
-    await shared.reached("stored", 10)
-
-
 async def test_a_handler_and_a_reader_of_one_route_can_start_before_its_producer(mesh: SimulatedMesh) -> None:
     edge, office = await mesh.start("edge", "office")
     saved: list[int] = []
     office.on(COUNTS, name="save")(saved.append)
-    office.read(COUNTS, name="billing")
+    office.read(COUNTS)
     await mesh.advance(100)
     await stored(edge, range(3))
     await mesh.advance(10)
@@ -313,29 +292,14 @@ async def test_a_handler_and_a_reader_of_one_route_can_start_before_its_producer
     assert await problems(mesh) == ""
 
 
-async def test_what_was_handled_live_does_not_come_again_from_the_store(mesh: SimulatedMesh) -> None:
-    edge, office = await mesh.start("edge", "office")
-    saved: list[int] = []
-    await edge.share(COUNTS).ready()
-    await office.on(COUNTS, name="save")(saved.append).ready()
-    # The voters learn of the route only after its first events were sent live.
-    with mesh.pause("hub"):
-        shared = edge.share(COUNTS, contract="at_least_once")
-        edge.graph.publish_many(COUNTS, [0, 1, 2])
-        await mesh.until(lambda: len(saved) == 3)
-    edge.graph.publish(COUNTS, 3)
-    await shared.reached("stored", 120)
-    assert saved == [0, 1, 2, 3]
-
-
 @pytest.mark.parametrize("ending", ["stop", "kill"])
 async def test_what_a_handler_has_published_is_not_lost_behind_a_full_outbox(
     mesh: SimulatedMesh, ending: str
 ) -> None:
-    notices = route("office", "sms", "notices", schema=Schema.bytes())
+    notices = route("office", "sms", "notices", schema=Schema.bytes(), keep="7d")
 
     async def office(node: Node, stop: asyncio.Event) -> None:
-        node.share(notices, contract="at_least_once", outbox_bytes=1 << 20)
+        node.share(notices, outbox_bytes=1 << 20)
 
         @node.on(COUNTS)
         async def notify(number: int) -> None:
@@ -357,15 +321,15 @@ async def test_what_a_handler_has_published_is_not_lost_behind_a_full_outbox(
 
 
 async def test_a_producer_that_stops_with_a_full_outbox_loses_nothing(mesh: SimulatedMesh) -> None:
-    photos = route("edge", "door", "photos", schema=Schema.bytes())
+    photos = route("edge", "door", "photos", schema=Schema.bytes(), keep="7d")
     edge, office = await mesh.start("edge", "office")
     await mesh.command("store quota edge 1MB")
-    await edge.share(photos, contract="at_least_once", outbox_bytes=1 << 20).ready()
+    await edge.share(photos, outbox_bytes=1 << 20).ready()
     for number in range(16):
         edge.graph.publish(photos, bytes([number]) * 200_000)
         await mesh.advance(0.3)
     edge = await mesh.restart("edge")
-    edge.share(photos, contract="at_least_once", outbox_bytes=1 << 20)
+    edge.share(photos, outbox_bytes=1 << 20)
     await mesh.command("store quota edge shared")
     seen: list[int] = []
     office.on(photos, name="look")(lambda photo: seen.append(photo[0]))
@@ -373,7 +337,7 @@ async def test_a_producer_that_stops_with_a_full_outbox_loses_nothing(mesh: Simu
 
 
 LIMITS = route("edge/grid/limit", int, keep="7d")
-LATEST_LIMITS = route("edge/grid/limit", int, contract="latest")
+LATEST_LIMITS = route("edge/grid/limit", int, latest=True)
 
 
 def follow_limits(node: Node) -> list[tuple[str | None, int]]:

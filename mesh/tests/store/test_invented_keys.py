@@ -47,7 +47,7 @@ async def test_events_under_invented_keys_become_dead_letters(simulated_mesh: Si
     mesh = simulated_mesh
     _, office = await mesh.start(("edge", forger), "office")
     edge = await mesh.restart("edge", lambda node, stop: asyncio.sleep(0))
-    await store(edge, edge.share(COUNTS, contract="at_least_once"), [7])
+    await store(edge, edge.share(COUNTS), [7])
 
     saved: list[int] = []
     handler = office.on(COUNTS, name="save")(saved.append)

@@ -50,9 +50,8 @@ async def test_only_a_busy_route_lingers(
 async def test_a_cut_does_not_save_a_position_ahead_of_delayed_results(simulated_mesh: SimulatedMesh) -> None:
     tank, office = await simulated_mesh.start("tank", "office")
     orders = route("office/water/ordered", int, keep="1d")
-    shared = await tank.share(DELAYED, contract="at_least_once").ready(WAIT_S)
-    tank.graph.pipe(orders).map(lambda litres: 2 * litres).into(DELAYED)
-    tank.read(orders, contract="effectively_once", name="doubling")
+    shared = await tank.share(DELAYED).ready(WAIT_S)
+    tank.pipe(orders).map(lambda litres: 2 * litres).into(DELAYED)
     await office.publish(orders, 21, until="durable")
     await until(lambda: shared.counters["offered"] == 1)
     await asyncio.sleep(2)
@@ -66,12 +65,11 @@ async def test_a_cut_does_not_save_a_position_ahead_of_results_behind_a_full_out
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
-    charts = route("office/water/charts", Schema.bytes())
+    charts = route("office/water/charts", Schema.bytes(), keep="7d")
 
     async def office(node: Node, stop: asyncio.Event) -> None:
-        node.share(charts, contract="at_least_once", outbox_bytes=1 << 20)
-        node.graph.pipe(LEVEL).map(lambda level: bytes([level]) * 200_000).into(charts)
-        node.read(LEVEL, contract="effectively_once", name="drawing")
+        node.share(charts, outbox_bytes=1 << 20)
+        node.pipe(LEVEL).map(lambda level: bytes([level]) * 200_000).into(charts)
 
     tank, printer, _ = await mesh.start("tank", "printer", ("office", office))
     await mesh.command("store quota office 1MB")

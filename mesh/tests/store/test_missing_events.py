@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 import pytest
-from meshfold.mesh import Bridge, Node
+from meshfold.core import Event
+from meshfold.mesh import Bridge
 from meshfold.mesh.store.position import RUNS_MAX
 from meshfold.testing import SimulatedMesh
 from node_parts import parts_of
-from storing import COUNTS, collect, store, values
+from storing import COUNTS, consume, store, values
 
 
 async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], keep: str = "7d") -> Bridge:
     edge = await mesh.restart("edge")
-    bridge = edge.share(COUNTS, contract="at_least_once", keep=keep)
+    bridge = edge.share(COUNTS.with_options(keep=keep))
     for number in numbers:
         await store(edge, bridge, [number])
     return bridge
-
-
-def read(node: Node) -> Bridge:
-    return node.read(COUNTS, name="billing")
 
 
 @pytest.mark.parametrize("later", [0, 3])
@@ -31,7 +29,7 @@ async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
     mesh = simulated_mesh
     _, office = await mesh.start("edge", "office")
     shared = await run_producer(mesh, range(2), keep="1m")
-    read(office)
+    consume(office, [])
     await shared.reached("stored")
     await mesh.stop("office")
     edge = mesh.node("edge")
@@ -45,29 +43,29 @@ async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
     await store(edge, shared, range(later))
 
     office = await mesh.start("office")
-    events = collect(office)
-    bridge = read(office)
+    events: list[Event[Any]] = []
+    handler = consume(office, events)
     await mesh.advance(5)
     assert len(events) == later
-    assert bridge.counters["dropped"] == {"expired": 5 + 7 + 4}
+    assert handler.counters["dropped"] == {"expired": 5 + 7 + 4}
 
-    bridge = read(await mesh.restart("office"))
+    handler = consume(await mesh.restart("office"), [])
     await mesh.advance(5)
-    assert bridge.counters["dropped"] == {}
+    assert handler.counters["dropped"] == {}
 
 
 async def test_a_new_reader_has_missed_nothing_that_expired_before_it(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(COUNTS, contract="at_least_once", keep="1m")
+    shared = edge.share(COUNTS.with_options(keep="1m"))
     await store(edge, shared, range(5))
     await mesh.advance(90)
     await store(edge, shared, [5])
-    events = collect(office)
-    bridge = read(office)
+    events: list[Event[Any]] = []
+    handler = consume(office, events)
     await mesh.until(lambda: events)
     assert values(events) == [5]
-    assert bridge.counters["dropped"] == {}
+    assert handler.counters["dropped"] == {}
 
 
 async def test_a_position_forgets_earlier_runs_and_still_knows_their_events(
@@ -75,8 +73,8 @@ async def test_a_position_forgets_earlier_runs_and_still_knows_their_events(
 ) -> None:
     mesh = simulated_mesh
     _, office = await mesh.start("edge", "office")
-    events = collect(office)
-    bridge = read(office)
+    events: list[Event[Any]] = []
+    handler = consume(office, events)
     runs = RUNS_MAX + 3
     for number in range(runs):
         shared = await run_producer(mesh, [number])
@@ -86,5 +84,5 @@ async def test_a_position_forgets_earlier_runs_and_still_knows_their_events(
     assert sum(event.incarnation in note for event in events) == RUNS_MAX
 
     mesh.wipe_broker()
-    await mesh.until(lambda: bridge.counters["duplicates"] == runs)
+    await mesh.until(lambda: handler.counters["duplicates"] == runs)
     assert values(events) == list(range(runs))

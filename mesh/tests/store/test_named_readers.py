@@ -1,24 +1,18 @@
-"""Named readers that feed the graph: what their position waits for, their dead letters, and the commands that move them."""
+"""The commands that list and move the offsets of consumers."""
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from meshfold.core import Event, Schema, route, value
-from meshfold.core.actors import Network, actor
-from meshfold.core.errors import TransportTimeout, WiringError
-from meshfold.core.model.registry import Contract
+from meshfold.core import Event, Schema, route
 from meshfold.mesh import Bridge, Handler, Node
 from meshfold.testing import SimulatedMesh
-from storing import COUNTS, collect, values
+from storing import COUNTS, collect, consume, values
 
-DERIVED = route("office", "line", "derived", schema=Schema.int())
-CONTRACTS = ("at_least_once", "effectively_once")
+DERIVED = route("office", "line", "derived", schema=Schema.int(), keep="7d")
 
 
 @pytest.fixture
@@ -26,19 +20,19 @@ def mesh(simulated_mesh: SimulatedMesh) -> SimulatedMesh:
     return simulated_mesh
 
 
-async def stored(edge: Node, numbers: range, keyed: bool = False) -> Bridge:
-    shared = edge.share(COUNTS, contract="at_least_once")
-    edge.graph.publish_many(COUNTS, list(numbers), keys=list(map(str, numbers)) if keyed else None)
+async def stored(edge: Node, numbers: range) -> Bridge:
+    shared = edge.share(COUNTS)
+    edge.graph.publish_many(COUNTS, list(numbers))
     await shared.reached("durable")
     return shared
 
 
-async def rest(mesh: SimulatedMesh, contract: Contract = "at_least_once") -> list[int]:
+async def rest(mesh: SimulatedMesh) -> list[int]:
     """Return what the reader gets in its next run."""
     office = await mesh.restart("office")
-    events = collect(office)
-    bridge = office.read(COUNTS, contract=contract, name="billing")
-    await mesh.until(lambda: bridge.counters["caught_up"])
+    events: list[Event[Any]] = []
+    handler = consume(office, events)
+    await mesh.until(lambda: handler.counters["caught_up"])
     await mesh.advance(1)
     return values(events)
 
@@ -46,89 +40,6 @@ async def rest(mesh: SimulatedMesh, contract: Contract = "at_least_once") -> lis
 async def listed(mesh: SimulatedMesh) -> dict[str, Any]:
     (reader,) = (await mesh.command("reader ls --json")).json["readers"]
     return dict(reader)
-
-
-@pytest.mark.parametrize("contract", CONTRACTS)
-@pytest.mark.parametrize("keyed", [False, True])
-async def test_an_event_for_which_an_operator_raises_becomes_a_dead_letter(
-    mesh: SimulatedMesh, contract: Contract, keyed: bool
-) -> None:
-    mesh.allow_failures("KeyError")
-    edge, office = await mesh.start("edge", "office")
-    shared = await stored(edge, range(200), keyed)
-    prices = {number + 1: number for number in range(200) if number not in (50, 151)}
-    results: list[int] = []
-    office.graph.pipe(COUNTS).map(value + 1).into(DERIVED)
-    office.graph.pipe(DERIVED).map(lambda number: prices[number]).observe(results.append)
-    bridge = office.read(COUNTS, contract=contract, name="billing")
-    await shared.reached("stored")
-    assert (len(results), bridge.counters["dead_letters"]) == (198, 2)
-    prices.update({51: 50, 152: 151})
-    await mesh.command("reader redrive office billing")
-    await mesh.until(lambda: not bridge.counters["dead_letters"])
-    assert results[198:] == [50, 151]
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("contract", CONTRACTS)
-@pytest.mark.parametrize("how", ["plain", "async"])
-async def test_a_slow_observer_gets_through_a_backlog_although_it_is_killed(
-    mesh: SimulatedMesh, contract: Contract, how: str
-) -> None:
-    edge, office = await mesh.start("edge", "office")
-    await stored(edge, range(2000))
-    done: list[int] = []
-
-    def plain(event: Event[int]) -> None:
-        time.sleep(0.05)
-        done.append(event.value)
-
-    async def awaiting(event: Event[int]) -> None:
-        await asyncio.sleep(0.05)
-        done.append(event.value)
-
-    office.graph.observe(COUNTS, plain if how == "plain" else awaiting)
-    office.read(COUNTS, contract=contract, name="billing")
-    await mesh.until(lambda: len(done) >= 400)
-    assert not (await mesh.status()).silent
-    mesh.kill("office")
-    again = await rest(mesh, contract)
-    assert again == list(range(again[0], 2000))
-    assert len(done) - 100 <= again[0] <= len(done)
-
-
-async def test_the_position_waits_for_an_actor_on_a_thread(mesh: SimulatedMesh) -> None:
-    edge, office = await mesh.start("edge", "office")
-    await stored(edge, range(5))
-
-    @actor
-    def insert(row: int) -> None:
-        time.sleep(0 if row < 5 else 3600)
-
-    network = Network(office.graph, "plant")
-    network.add("historian", insert, run="thread")
-    network.start()
-    office.graph.connect(COUNTS, network.route("historian.row"))
-    office.read(COUNTS, name="billing")
-    await edge.share(COUNTS, contract="at_least_once").reached("stored")
-    shared = await stored(edge, range(5, 8))
-    with pytest.raises(TransportTimeout):
-        await shared.reached("stored", 10)
-    assert "the actor historian has not finished" in str((await mesh.status()).problems)
-    mesh.kill("office")
-    assert await rest(mesh) == [5, 6, 7]
-
-
-async def test_the_position_waits_for_the_body_of_a_loop_over_a_stream(mesh: SimulatedMesh) -> None:
-    edge, office = await mesh.start("edge", "office")
-    stream = office.graph.stream(COUNTS)
-    office.read(COUNTS, name="billing")
-    for number in range(2):
-        await stored(edge, range(number, number + 1))
-        assert (await anext(stream)).value == number
-    await mesh.advance(2)
-    mesh.kill("office")
-    assert await rest(mesh) == [1]
 
 
 async def test_a_reader_that_is_off_is_listed_with_its_lag_and_skips_at_its_next_start(
@@ -162,8 +73,8 @@ async def test_a_running_reader_is_rewound_to_a_time_and_reset(mesh: SimulatedMe
     await mesh.advance(10)
     since = datetime(2030, 1, 1, tzinfo=UTC) + timedelta(seconds=mesh.elapsed_s - 1)
     await stored(edge, range(3, 5))
-    events = collect(office)
-    office.read(COUNTS, name="billing", since="last")
+    events: list[Event[Any]] = []
+    consume(office, events, since="last")
     await mesh.until(lambda: values(events) == [4])
     for command, again in (
         (f"rewind office billing --to {since.isoformat()}", [3, 4]),
@@ -191,66 +102,47 @@ async def test_an_event_that_always_fails_can_be_skipped_alone(mesh: SimulatedMe
     edge, office = await mesh.start("edge", "office")
     shared = await stored(edge, range(5))
     events = collect(office)
-    office.graph.observe(COUNTS, lambda event: 1 / (event.value - 2))
     handler: Handler[int, Any] = office.on(COUNTS, name="divide")(lambda number: 1 / (number - 2))
-    bridge = office.read(COUNTS, name="billing")
+    office.read(COUNTS)
     await mesh.until(lambda: len(events) == 5)
-    for name in ("billing", "divide"):
-        await mesh.command(f"reader skip office {name} --event {events[2].id}")
+    await mesh.command(f"reader skip office divide --event {events[2].id}")
     await shared.reached("stored")
     await mesh.until(lambda: handler.counters["handled"] == 4)
-    assert bridge.counters["dead_letters"] == handler.counters["dead_letters"] == 1
+    assert handler.counters["dead_letters"] == 1
     too_late = await mesh.command(f"reader skip office divide --event {events[0].id}", check=False)
     assert (too_late.code, "has finished the event" in too_late.out) == (1, True)
-    for name in ("billing", "divide"):
-        await mesh.command(f"reader discard office {name} --yes")
+    await mesh.command("reader discard office divide --yes")
     assert not (await mesh.status()).problems
 
 
-def add_up(node: Node, name: str = "totals") -> tuple[Bridge, Callable[[], list[int]]]:
-    totals = collect(node, DERIVED)
-    node.graph.pipe(COUNTS).scan(lambda total, number: total + number, 0).into(DERIVED)
-    return node.read(COUNTS, contract="effectively_once", name=name), lambda: values(totals)
+def add_up(node: Node) -> Callable[[], list[int]]:
+    totals: list[int] = []
+
+    def add(total: int, number: int) -> int:
+        totals.append(total + number)
+        return total + number
+
+    node.pipe(COUNTS).scan(add, 0).into(DERIVED)
+    return lambda: totals
 
 
 @pytest.mark.parametrize("running", [False, True])
-async def test_a_rewind_empties_the_state_and_a_new_name_is_refused(
-    mesh: SimulatedMesh, running: bool
-) -> None:
+async def test_a_rewind_empties_the_state_of_a_pipeline(mesh: SimulatedMesh, running: bool) -> None:
     edge, office = await mesh.start("edge", "office")
     shared = await stored(edge, range(1, 4))
     add_up(office)
     await shared.reached("stored")
 
-    bridge, _ = add_up(await mesh.restart("office"), "totals-2")
-    with pytest.raises(WiringError, match="meshfold reader rewind office totals"):
-        await bridge.ready()
-
     if not running:
         await mesh.stop("office")
-        await mesh.command("reader rewind office totals --yes")
-    bridge, totals = add_up(await mesh.restart("office"))
-    await bridge.ready()
+        await mesh.command("reader rewind office pipelines --yes")
+    totals = add_up(await mesh.restart("office"))
     if running:
-        await mesh.command("reader rewind office totals --yes")
+        await mesh.advance(2)
+        await mesh.command("reader rewind office pipelines --yes")
     await mesh.until(lambda: totals() == [1, 3, 6])
     await mesh.advance(1)
 
-    _, totals = add_up(await mesh.restart("office"))
+    totals = add_up(await mesh.restart("office"))
     await stored(edge, range(4, 5))
     await mesh.until(lambda: totals() == [10])
-
-
-async def test_a_rewind_is_refused_if_another_reader_feeds_the_same_operator(mesh: SimulatedMesh) -> None:
-    other = route("edge", "line", "other", schema=Schema.int())
-    edge, office = await mesh.start("edge", "office")
-    await stored(edge, range(3))
-    events = collect(office)
-    office.graph.pipe(COUNTS).join_latest(other).observe(id)
-    await office.read(other, contract="effectively_once", name="other").ready()
-    await office.read(COUNTS, contract="effectively_once", name="billing").ready()
-    await mesh.advance(1)
-    refused = await mesh.command("reader rewind office billing --yes", check=False)
-    assert refused.code == 1
-    assert "also has the events of edge/line/other" in refused.out
-    assert values(events) == [0, 1, 2]

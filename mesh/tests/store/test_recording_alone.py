@@ -24,7 +24,7 @@ MARKER = b"a secret of the line"
 
 
 async def record(node: Node, numbers: list[int]) -> Bridge:
-    bridge = await node.share(COUNTS, contract="at_least_once").ready(1)
+    bridge = await node.share(COUNTS).ready(1)
     for number in numbers:
         node.graph.publish(COUNTS, number)
         await bridge.reached("queued", 1)
@@ -55,13 +55,13 @@ async def test_a_node_starts_without_a_broker_and_every_kind_of_bridge_begins_la
     assert mesh.elapsed_s - began_s < 3
     await record(edge, [1, 2])
     large = MARKER * 100_000
-    shared = edge.share(BLOBS, contract="at_least_once")
+    shared = edge.share(BLOBS)
     edge.graph.publish(BLOBS, large)
     await shared.reached("queued", 1)
     with pytest.raises(TransportTimeout, match="wait on the disk"):
         await shared.reached("durable", 1)
     with pytest.raises(GrantDenied):
-        edge.share(ORDERS, contract="at_least_once")
+        edge.share(ORDERS.with_options(keep="7d"))
     assert "without its mesh" in "".join(parts_of(edge).records.problems.lines())
     assert not any(MARKER in path.read_bytes() for path in mesh.folder("edge").glob("durable*"))
 
@@ -69,13 +69,13 @@ async def test_a_node_starts_without_a_broker_and_every_kind_of_bridge_begins_la
     mesh.kill("edge")
     edge = await mesh.restart("edge")
     await record(edge, [3])
-    edge.share(BLOBS, contract="at_least_once")
+    edge.share(BLOBS)
     await edge.share(LIVE).ready(1)
     orders = collect(edge, ORDERS)
     reading = edge.read(ORDERS)
     await mesh.restart("broker")
-    office.read(COUNTS, name="billing")
-    office.read(BLOBS, name="billing")
+    office.read(COUNTS)
+    office.read(BLOBS)
     await mesh.until(lambda: len(counts) == 3 and blobs)
     assert values(counts) == [1, 2, 3] and values(blobs) == [large]
     assert [event.seq for event in counts] == [1, 2, 1]
@@ -133,7 +133,7 @@ async def test_runs_whose_clock_is_behind_are_not_taken_for_earlier_ones(
     mesh = simulated_mesh
     _, office = await mesh.start("edge", "office")
     counts = collect(office)
-    office.read(COUNTS, name="billing")
+    office.read(COUNTS)
     numbers = list(range(RUNS_MAX + 3))
     with mesh.cut("edge"):
         for number in numbers:

@@ -16,7 +16,7 @@ EVENTS = 120
 @pytest.fixture
 async def plant(simulated_mesh: SimulatedMesh) -> Plant:
     plant = await Plant.start(simulated_mesh)
-    shared = await plant.source.share(NUMBERS, contract="at_least_once").ready()
+    shared = await plant.source.share(NUMBERS).ready()
     for number in range(EVENTS):
         plant.source.graph.publish(NUMBERS, number, key=f"tag {number % 7}")
         await shared.reached("durable")
@@ -37,7 +37,7 @@ async def test_a_backlog_of_single_events_needs_few_signatures(
     office = await plant.mesh.start("office")
     events: list[Any] = []
     office.graph.observe(NUMBERS, events.append)
-    office.read(NUMBERS, name="historian")
+    office.read(NUMBERS)
     await plant.mesh.until(lambda: len(events) == EVENTS)
     assert [(event.seq, event.value, event.key) for event in events] == [
         (number + 1, number, f"tag {number % 7}") for number in range(EVENTS)
@@ -68,7 +68,7 @@ async def test_work_repeats_nothing_if_the_beginning_of_its_run_has_expired(
         return number
 
     plant = await Plant.start(simulated_mesh)
-    shared = await plant.source.share(NUMBERS, contract="at_least_once", keep="60s").ready()
+    shared = await plant.source.share(NUMBERS.with_options(keep="60s")).ready()
     for number in range(60):
         plant.source.graph.publish(NUMBERS, number)
         await shared.reached("durable")

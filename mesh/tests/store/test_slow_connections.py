@@ -53,7 +53,7 @@ async def four_handlers(node: Node, got: Callable[[bytes], object]) -> None:
 
 async def observer(node: Node, got: Callable[[bytes], object]) -> None:
     node.graph.observe(BLOBS[0], lambda event: got(event.value))
-    node.read(BLOBS[0], name="observer")
+    node.read(BLOBS[0])
 
 
 def _keep(got: Callable[[bytes], object]) -> Callable[[bytes], bytes]:
@@ -108,7 +108,7 @@ async def queue(node: Node, got: Callable[[bytes], object]) -> None:
 
 async def stream(node: Node, got: Callable[[bytes], object]) -> None:
     events = node.graph.stream(BLOBS[0])
-    node.read(BLOBS[0], name="stream")
+    node.read(BLOBS[0])
     async for event in events:
         got(event.value)
 
@@ -130,7 +130,7 @@ class Office:
 
     @classmethod
     async def start(cls, mesh: SimulatedMesh) -> Office:
-        await let_all_own(mesh, "plant", work=True)
+        await let_all_own(mesh, "plant")
         office = cls(mesh, await mesh.start("plant"))
         await mesh.start(("office", office._app))
         return office

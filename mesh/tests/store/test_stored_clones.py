@@ -10,7 +10,7 @@ from storing import COUNTS, collect, store, values
 
 
 def publish(node: Node, number: int) -> None:
-    node.share(COUNTS, contract="at_least_once")
+    node.share(COUNTS)
     node.graph.publish(COUNTS, number)
 
 
@@ -20,8 +20,8 @@ async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_st
     mesh = simulated_mesh
     edge, office = await mesh.start("edge", "office")
     counts = collect(office)
-    office.read(COUNTS, name="billing")
-    await store(edge, edge.share(COUNTS, contract="at_least_once"), [0])
+    office.read(COUNTS)
+    await store(edge, edge.share(COUNTS), [0])
     await mesh.stop("edge")
     for name in ("second", "third"):
         mesh.clone("edge", name)
@@ -29,7 +29,7 @@ async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_st
     # A copy that has started later stores before the clone is noticed.
     with mesh.pause("edge"):
         second = await mesh.start("second")
-        await store(second, second.share(COUNTS, contract="at_least_once"), [1])
+        await store(second, second.share(COUNTS), [1])
         await mesh.advance(1)
     await mesh.advance(2)
     third = await mesh.start("third")
@@ -49,7 +49,7 @@ async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_st
         publish(copy, 20 + number)
     await mesh.advance(10)
     assert values(counts) == [0, 1, 10, 20]
-    assert edge.share(COUNTS, contract="at_least_once").counters["unconfirmed"] == 0
+    assert edge.share(COUNTS).counters["unconfirmed"] == 0
 
     # The voter forgets what it has heard, and the copy stays refused. What was stored before the decision stays readable.
     mesh.kill("second")

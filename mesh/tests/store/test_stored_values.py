@@ -19,8 +19,8 @@ from storing import COUNTS, collect, eventually, read_all, store, values
 from waiting import WAIT_S
 from working import LEASE_S, worker
 
-LOAD = route("hub", "press", "load", schema=Schema.int())
-ALARM = route("line", "press", "alarm", schema=Schema.bool())
+LOAD = route("hub", "press", "load", schema=Schema.int(), keep="7d")
+ALARM = route("line", "press", "alarm", schema=Schema.bool(), keep="7d")
 
 
 def watch_load(graph: Graph) -> None:
@@ -37,8 +37,8 @@ async def test_a_display_has_the_current_outputs_after_a_takeover_and_a_restart(
 ) -> None:
     expected: dict[str | None, bool] = {}
     async with mesh.node("hub") as hub:
-        hub.share(LOAD, contract="at_least_once")
-        hub.read(ALARM, contract="latest")
+        hub.share(LOAD)
+        hub.read(ALARM, latest=True)
         for name, load, keys in (("a", 99, "pqrstu"), ("b", 10, "pqr")):
             async with worker(mesh, name) as node:
                 if partitioned:
@@ -48,7 +48,7 @@ async def test_a_display_has_the_current_outputs_after_a_takeover_and_a_restart(
                 hub.graph.publish_many(LOAD, [load] * len(keys), keys=list(keys))
                 expected.update(dict.fromkeys(keys, load > 90))
                 await eventually(lambda: board(hub, ALARM) == expected)
-        events = await read_all(mesh, ALARM, contract="latest")
+        events = await read_all(mesh, ALARM, latest=True)
         assert len(events) == 6 and {one.key: one.value for one in events} == expected
 
 
@@ -57,7 +57,7 @@ async def test_the_highest_token_of_a_task_wins_and_excludes_no_other_task(mesh:
         log = parts_of(edge).store.routes.log
         seen = collect(hub)
         await log.declare(COUNTS, "effectively_once", Retention())
-        await hub.read(COUNTS, contract="latest").ready(WAIT_S)
+        await hub.read(COUNTS, latest=True).ready(WAIT_S)
         for task, token in (("a", 9), ("a", 5), ("b", 2)):
             origin = Origin.logical(task.encode(), token.to_bytes(8))
             with Graph(producer=origin.producer, incarnation=origin.incarnation) as graph:
@@ -67,7 +67,7 @@ async def test_the_highest_token_of_a_task_wins_and_excludes_no_other_task(mesh:
             assert batch is not None
             await log.append(COUNTS, batch, origin=origin, token=token)
         await eventually(lambda: 2 in values(seen))
-        assert values(seen) == values(await read_all(mesh, contract="latest")) == [9, 2]
+        assert values(seen) == values(await read_all(mesh, latest=True)) == [9, 2]
 
 
 @pytest.mark.slow
@@ -77,13 +77,13 @@ async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: p
 
     async with mesh.node("hub"):
         async with mesh.node("edge") as edge:
-            shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+            shared = await edge.share(COUNTS).ready(WAIT_S)
             assert await latest() == "no event is retained or stored\n"
             await store(edge, shared, [6, 7])
         assert re.fullmatch(rf"{COUNTS.text} #2 7  \(\d+ s old\)\n", await latest())
         stopped_ns = time.time_ns()
         async with mesh.node("edge") as edge, mesh.node("operator") as operator:
-            await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+            await edge.share(COUNTS).ready(WAIT_S)
             monkeypatch.setattr("meshfold.ops.lookup.routes.SEARCH_BYTES_MAX", -1)
             event = await routes._latest_event(operator, (await describe_route(operator, COUNTS.text))[0])
             assert event is not None and event.value == 7 and event.time < stopped_ns
@@ -96,9 +96,9 @@ async def test_commands_show_an_output_without_readers_and_a_reader_without_even
         return [(row["reader"], row["published"]) for row in found if row["route"] == ALARM.text]
 
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(LOAD, contract="at_least_once")
+        hub.share(LOAD)
         await a.singleton("alarm", lease=LEASE_S)(watch_load).ready(WAIT_S)
-        reader = await hub.read(ALARM, name="panel").ready(WAIT_S)
+        reader = await hub.read(ALARM).ready(WAIT_S)
         assert await rows("audit", "flow") == await rows("top") == [("hub", 0)]
         await reader.close()
         hub.graph.publish(LOAD, 99)

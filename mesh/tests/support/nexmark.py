@@ -71,9 +71,9 @@ Row = tuple[Any, ...]
 #: The auctions with the most bids, each with their number.
 Leaders = list[tuple[str | None, int]]
 
-PERSONS = route("plant", "nexmark", "persons", schema=Schema.of(Person))
-AUCTIONS = route("plant", "nexmark", "auctions", schema=Schema.of(Auction))
-BIDS = route("plant", "nexmark", "bids", schema=Schema.of(Bid))
+PERSONS = route("plant", "nexmark", "persons", schema=Schema.of(Person), keep="7d")
+AUCTIONS = route("plant", "nexmark", "auctions", schema=Schema.of(Auction), keep="7d")
+BIDS = route("plant", "nexmark", "bids", schema=Schema.of(Bid), keep="7d")
 INPUTS: Final[dict[type, Route[Any]]] = {Person: PERSONS, Auction: AUCTIONS, Bid: BIDS}
 
 
@@ -199,7 +199,7 @@ class Query:
 
     @property
     def output(self) -> Route[Any]:
-        return route("plant", "nexmark", self.name, schema=Schema.of(self.result, name=self.name))
+        return route("plant", "nexmark", self.name, schema=Schema.of(self.result, name=self.name), keep="7d")
 
     def install(self, graph: Graph) -> None:
         self.pipeline(graph).into(self.output)

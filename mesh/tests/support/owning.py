@@ -5,8 +5,8 @@ from __future__ import annotations
 from meshfold.testing import SimulatedMesh
 
 
-async def let_all_own(mesh: SimulatedMesh, *owners: str, work: bool = False) -> None:
-    """Let every node publish and serve the routes of these owners, and with `work` run all work."""
+async def let_all_own(mesh: SimulatedMesh, *owners: str) -> None:
+    """Let every node publish and serve the routes of these owners."""
     routes = [f"{owner}/>" for owner in owners]
-    role = f"publishes = {routes}\nserves = {routes}\nruns = {['*'] if work else []}"
+    role = f"publishes = {routes}\nserves = {routes}"
     await mesh.apply(f"[roles.all]\n{role}\n[nodes]\nall = ['*']\n")

@@ -12,8 +12,8 @@ from meshfold.mesh.node.apps.runner import App
 from meshfold.testing import SimulatedMesh
 from owning import let_all_own
 
-NUMBERS = route("plant", "line", "numbers", schema=Schema.int())
-RESULTS = route("plant", "line", "results", schema=Schema.int())
+NUMBERS = route("plant", "line", "numbers", schema=Schema.int(), keep="7d")
+RESULTS = route("plant", "line", "results", schema=Schema.int(), keep="7d")
 
 #: Declares work on a node.
 Declare = Callable[[Node], object]
@@ -43,7 +43,7 @@ class Plant:
 
     @classmethod
     async def start(cls, mesh: SimulatedMesh) -> Plant:
-        await let_all_own(mesh, "plant", work=True)
+        await let_all_own(mesh, "plant")
         return cls(mesh, *await mesh.start("source", "reader"))
 
     def collect(self, r: Route[int]) -> list[int]:
@@ -53,7 +53,7 @@ class Plant:
         return values
 
     async def store(self, values: Iterable[Any], r: Route[Any] = NUMBERS) -> None:
-        bridge = await self.source.share(r, contract="at_least_once").ready()
+        bridge = await self.source.share(r).ready()
         self.source.graph.publish_many(r, list(values))
         await bridge.reached("durable")
 

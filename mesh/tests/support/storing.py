@@ -11,7 +11,7 @@ from typing import Any
 
 from meshfold.core import Event, Route, Schema, route
 from meshfold.core.model.registry import Action
-from meshfold.mesh import Bridge, Node
+from meshfold.mesh import Bridge, Handler, Node
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
@@ -20,8 +20,10 @@ from node_parts import parts_of
 from waiting import WAIT_S
 
 POLL_S = 0.02
-COUNTS = route("edge", "line", "counts", schema=Schema.int())
-BLOBS = route("edge", "line", "blobs", schema=Schema.bytes())
+COUNTS = route("edge", "line", "counts", schema=Schema.int(), keep="7d")
+BLOBS = route("edge", "line", "blobs", schema=Schema.bytes(), keep="7d")
+LATEST_COUNTS = COUNTS.with_options(keep=None, latest=True)
+LIVE_COUNTS = COUNTS.with_options(keep=None)
 READING = Action.META_READ | Action.PAYLOAD_OPEN
 
 
@@ -30,6 +32,17 @@ def collect(node: Node, r: Route[Any] = COUNTS) -> list[Event[Any]]:
     events: list[Event[Any]] = []
     node.graph.observe(r, events.append, replay_latest=False)
     return events
+
+
+def consume(
+    node: Node, events: list[Event[Any]], r: Route[Any] = COUNTS, name: str = "billing", **options: Any
+) -> Handler[Any, Any]:
+    """Append the events of a route to a list, in a handler that saves its offset."""
+
+    async def append(event: Event[Any]) -> None:
+        events.append(event)
+
+    return node.on(r, name=name, **options)(append)
 
 
 def values(events: Iterable[Event[Any]]) -> list[Any]:
@@ -49,8 +62,24 @@ async def read_all(
     """Start a node, and return what it reads from the store."""
     async with mesh.node(node) as reader:
         events = collect(reader, r)
-        bridge = await reader.read(r, **options or {"since": "first"}).ready(WAIT_S)
+        bridge = await reader.read(r, **options).ready(WAIT_S)
         await eventually(lambda: bridge.counters["caught_up"])
+    return events
+
+
+async def consume_all(
+    mesh: LocalMesh, r: Route[Any] = COUNTS, name: str = "billing", at_least: int = 0
+) -> list[Event[Any]]:
+    """Start the node `reader`, and return what a handler gets after its saved offset."""
+    events: list[Event[Any]] = []
+    async with mesh.node("reader") as reader:
+        handler = consume(reader, events, r, name)
+        await handler.ready(WAIT_S)
+        await eventually(
+            lambda: (
+                len(events) >= at_least and handler.counters["caught_up"] and not handler.counters["waiting"]
+            )
+        )
     return events
 
 

@@ -356,7 +356,7 @@ async def test_consumers_end_with_their_grant_and_those_of_others_stay(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator, mesh.node("edge") as edge:
-        shared = edge.share(COUNTS, contract="at_least_once")
+        shared = edge.share(COUNTS)
         await store(edge, shared, [1])
         await issue(mesh, operator, outsider_of(mesh), COUNTS.address, seconds=DAY_S)
         folder = await joined(mesh, tmp_path / "guest")

@@ -22,7 +22,7 @@ from waiting import WAIT_S, until
 from working import LEASE_S, worker
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
-RATIO = route("line", "out", "ratio", schema=Schema.float())
+RATIO = route("line", "out", "ratio", schema=Schema.float(), keep="7d")
 pytestmark = pytest.mark.slow
 
 
@@ -45,7 +45,7 @@ async def test_a_killed_producer_is_named_and_its_tail_is_not_shown_as_no_loss(m
 
 async def test_a_singleton_is_found_by_its_name_and_its_failures_outlast_a_takeover(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        shared = await edge.share(COUNTS).ready(WAIT_S)
         first, second = [
             await node.singleton("ratio", lease=LEASE_S)(
                 lambda graph: graph.pipe(COUNTS).map(lambda one: 1 / one).into(RATIO)
@@ -63,7 +63,7 @@ async def test_a_singleton_is_found_by_its_name_and_its_failures_outlast_a_takeo
 async def test_the_command_does_not_publish_on_a_durable_route(mesh: LocalMesh) -> None:
     mesh.grant("operator", Capability(Action.OWN, COUNTS.address))
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+        await store(edge, edge.share(COUNTS), [1])
         done = await command(mesh, "route", "publish", COUNTS.text, "2")
     assert done.code == 2 and "is durable" in done.error
 

@@ -39,7 +39,7 @@ async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught
     monkeypatch.setattr("meshfold.mesh.protocol.flow_totals.BEHIND_S_MIN", 0.1)
     monkeypatch.setattr("meshfold.mesh.protocol.findings.BACKLOG_S_MAX", 0.1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        shared = await edge.share(COUNTS).ready(WAIT_S)
         for number in range(10):
             await store(edge, shared, [number])
         stream = hub.graph.stream(COUNTS, capacity=2, overflow="block")
@@ -60,7 +60,7 @@ async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
     ages: list[float] = []
     monkeypatch.setattr("meshfold.mesh.store.entry_reader.RECENT_MS", WAIT_S * 1000)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        shared = await edge.share(COUNTS).ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
         hub.graph.observe(
             COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s)
@@ -85,7 +85,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
     monkeypatch.setattr(OutboxSender, "_send", send_later)
     monkeypatch.setattr("meshfold.mesh.store.entry_reader.RECENT_MS", -1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        shared = await edge.share(COUNTS).ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
         hub.graph.observe(
             COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s)
@@ -109,7 +109,7 @@ async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silen
     on_message = EntryReader._on_message
     monkeypatch.setattr(EntryReader, "_on_message", lambda *args: silent.is_set() or on_message(*args))
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        await edge.share(COUNTS).ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
         reader = parts_of(hub).bridges.readers()[0]
         silent.set()
@@ -135,11 +135,12 @@ async def test_events_that_a_stream_drops_are_shown_as_lost_at_its_node(mesh: Lo
 
 
 async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh: LocalMesh) -> None:
-    sums = route("line", "out", "sums", schema=Schema.float())
+    level = LEVEL.with_options(keep="7d")
+    sums = route("line", "out", "sums", schema=Schema.float(), keep="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a:
-        edge.share(LEVEL, contract="at_least_once")
+        edge.share(level)
         work = a.singleton("sums")(
-            lambda graph: graph.pipe(LEVEL).window(width="10ns", aggregate=sum_()).into(sums)
+            lambda graph: graph.pipe(level).window(width="10ns", aggregate=sum_()).into(sums)
         )
         await work.ready(WAIT_S)
         results = collect(edge, sums)

@@ -79,7 +79,7 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
 async def test_a_page_shows_the_stored_values_of_an_owner_that_is_down(mesh: LocalMesh) -> None:
     async with mesh.node("hub"):
         async with mesh.node("edge") as edge:
-            shared = edge.share(COUNTS, contract="at_least_once")
+            shared = edge.share(COUNTS)
             edge.graph.publish_many(COUNTS, range(500), keys=[str(at) for at in range(500)])
             await shared.reached("durable", WAIT_S)
         async with console(mesh, "operator") as (client, _, _), feed(client, "route", COUNTS.text) as values:

@@ -37,7 +37,7 @@ class Order:
 
 ORDERS = mf.route("hub/sales/orders", Order, keep="1d")
 NUMBERS = mf.route("hub/line/numbers", int, keep="1d")
-RESULTS = mf.route("hub/line/results", int)
+RESULTS = mf.route("hub/line/results", int, keep="7d")
 
 
 def redrive(held: dict[str, Any], event: str | None = None) -> dict[str, Any]:

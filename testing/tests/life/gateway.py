@@ -43,11 +43,9 @@ class Gateway:
 
     async def run(self, stop: asyncio.Event) -> None:
         bridge = self._node.share(
-            self._route,
-            contract="at_least_once",
-            keep=self._release.keep,
-            keep_bytes=KEEP_BYTES,
-            keep_events=self._release.keep_events,
+            self._route.with_options(
+                keep=self._release.keep, keep_bytes=KEEP_BYTES, keep_events=self._release.keep_events
+            )
         )
         if self._name == DEVICE_AT and CONTROL in self._world.layout.parts:
             self._node.graph.writes.bind(SETPOINT).device(self._apply)
@@ -60,7 +58,7 @@ class Gateway:
         )
 
     def _durable(self, route: Route[Any]) -> Route[Any]:
-        return Route(route.addr, route.schema, contract="at_least_once", keep=self._release.keep)
+        return route.with_options(keep=self._release.keep)
 
     def _apply(self, setpoint: Setpoint) -> Setpoint:
         world = self._world

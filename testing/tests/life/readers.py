@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from functools import partial
 from typing import Any
 
 from meshfold.core import Event
@@ -35,8 +34,7 @@ async def office(world: World, node: Node, stop: asyncio.Event) -> None:
     loops = []
     for consumer in (SUMMARIES, ALARMS, TOTALS, QUEUE, PIPELINE):
         if consumer in parts:
-            node.graph.observe(results_of(consumer), partial(_note_result, world, consumer))
-            node.read(results_of(consumer), name=consumer)
+            _record_results(world, node, consumer)
     if TABLE in parts:
         loops.append(_write_rows(world, node, TABLE, None))
     if SUMMARIES in parts or TOTALS in parts:
@@ -59,6 +57,12 @@ async def visitor(world: World, node: Node, stop: asyncio.Event) -> None:
     node.graph.observe(readings, look)
     node.read(readings, since="last")
     await stop.wait()
+
+
+def _record_results(world: World, node: Node, consumer: str) -> None:
+    @node.on(results_of(consumer), name=consumer)
+    async def record(event: Event[Any]) -> None:
+        _note_result(world, consumer, event)
 
 
 def _note_result(world: World, consumer: str, event: Event[Result]) -> None:
@@ -90,9 +94,7 @@ async def _write_rows(world: World, node: Node, consumer: str, site: str | None)
         world.history.handled.append(Handled(world.now(), consumer, reading.number, reading.grams))
 
     readings = READINGS[world.releases[node.name].schema]
-    handler = node.on(
-        readings if site is None else readings.at_site(site), name=consumer, contract="at_least_once"
-    )(insert)
+    handler = node.on(readings if site is None else readings.at_site(site), name=consumer)(insert)
     try:
         while True:
             await asyncio.sleep(POLL_S)
@@ -102,7 +104,7 @@ async def _write_rows(world: World, node: Node, consumer: str, site: str | None)
 
 
 async def _publish_limits(world: World, node: Node) -> None:
-    bridge: Bridge = node.share(LIMITS, contract="at_least_once", keep="forever", keep_bytes=KEEP_BYTES)
+    bridge: Bridge = node.share(LIMITS.with_options(keep="forever", keep_bytes=KEEP_BYTES))
     limits = world.history.limits
     while True:
         if len(limits) < world.limits:

@@ -209,7 +209,7 @@ async def _run_script(plant: Plant, foreign: bool, keep: str) -> None:
     async def script(node: Node, stop: asyncio.Event) -> None:
         with contextlib.suppress(MeshfoldError):
             route = FOREIGN_READINGS if foreign else READINGS[plant.release.schema]
-            bridge = node.share(route, contract="at_least_once", keep=keep, keep_bytes=KEEP_BYTES)
+            bridge = node.share(route.with_options(keep=keep, keep_bytes=KEEP_BYTES))
             await bridge.ready()
             if foreign:
                 node.graph.publish(route, 2.5)

@@ -40,7 +40,7 @@ class _Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RouteEntry(_Entry, frozen=True, kw_only=True):
-    """A durable route of the mesh.
+    """A durable route of the mesh, with the options of `route`. Without `latest`, `keep` is seven days by default.
 
     :param schema: the name of a type, or the type of each field of a record. With `?` a field may be null or missing
     """
@@ -49,12 +49,25 @@ class RouteEntry(_Entry, frozen=True, kw_only=True):
     schema: str | dict[str, str]
     unit: str | None = None
     version: int = 1
-    keep: str = "7d"
+    keep: str | None = None
     keep_bytes: int | None = None
+    keep_events: int | None = None
+    latest: bool = False
+    delay: str | float | None = None
+    compress: bool = False
 
     def route(self) -> Route[Any]:
         """Raises `WiringError` or `SchemaMismatch` if it is not valid."""
-        return route(self.address, self._schema(), keep=self.keep)
+        return route(
+            self.address,
+            self._schema(),
+            keep="7d" if self.keep is None and not self.latest else self.keep,
+            keep_bytes=self.keep_bytes,
+            keep_events=self.keep_events,
+            latest=self.latest,
+            delay=self.delay,
+            compress=self.compress,
+        )
 
     def _schema(self) -> Schema[Any]:
         if self.unit is not None:

@@ -101,15 +101,7 @@ class _Installation:
 
     async def share(self, plan: Plan) -> None:
         """Share the routes that the plan publishes on. Raises if the node may not, or the voters refuse a schema."""
-        shares = [
-            self._node.share(
-                route,
-                contract="effectively_once",
-                flow=_WAITING,
-                keep_bytes=plan.document.routes[name].keep_bytes,
-            )
-            for name, route in plan.written.items()
-        ]
+        shares = [self._node.network_host.share_in_cut(route, _WAITING) for route in plan.written.values()]
         with contextlib.suppress(TransportTimeout):
             await all_of(share.ready(READY_S) for share in shares)
 
@@ -123,7 +115,7 @@ class _Installation:
             await asyncio.to_thread(net.start)
             started.push_async_callback(asyncio.to_thread, net.close)
             for route in plan.read:
-                reader = node.read(route, contract="effectively_once", name=READER)
+                reader = node.read(route) if route.latest else node.network_host.read_in_cut(route, READER)
                 started.push_async_callback(_close, reader)
             self._actors = started.pop_all()
 

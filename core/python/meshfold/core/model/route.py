@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
 from types import UnionType
-from typing import Any, Final, Generic, Literal, TypedDict, TypeVar, Unpack, get_args, overload
+from typing import Any, Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack, get_args, overload
 
 from meshfold._native import RouteBase
 from meshfold.core.durations import Duration, to_seconds
@@ -17,7 +17,6 @@ from meshfold.core.model.arguments import check_choice
 from meshfold.core.schema import Schema
 
 __all__ = (
-    "Contract",
     "Route",
     "Secrecy",
     "as_schema",
@@ -30,9 +29,33 @@ __all__ = (
 T = TypeVar("T")
 U = TypeVar("U")
 Secrecy = Literal["sealed", "group", "none"]
-Contract = Literal["at_most_once", "at_least_once", "effectively_once", "latest"]
 _KEEP_S_MAX: Final = 366 * 86_400
 _DELAY_S_MAX: Final = 3600
+_KEEP_BYTES: Final = range(2**20, 2**50 + 1)
+_KEEP_EVENTS: Final = range(1, 2**63)
+
+
+class _Declared(NamedTuple):
+    """The validated options that say how the mesh stores and sends a route."""
+
+    keep: str | None = None
+    keep_bytes: int | None = None
+    keep_events: int | None = None
+    latest: bool = False
+    delay: str | None = None
+    compress: bool = False
+
+
+_LIVE: Final = _Declared()
+
+
+class _StorageOptions(TypedDict, total=False):
+    keep: Duration | None
+    keep_bytes: int | None
+    keep_events: int | None
+    latest: bool
+    delay: Duration | None
+    compress: bool
 
 
 class Route(RouteBase, Generic[T]):
@@ -45,11 +68,7 @@ class Route(RouteBase, Generic[T]):
     schema: Schema[T]
     secrecy: Secrecy
     shreddable: bool
-    #: whether and how the mesh stores its events, and for how long. A graph alone ignores both
-    contract: Contract
-    keep: str | None
-    #: how long a producer may collect events before it stores them
-    delay: str | None
+    _declared: _Declared
 
     def __new__(
         cls,
@@ -57,9 +76,7 @@ class Route(RouteBase, Generic[T]):
         schema: Schema[T],
         secrecy: Secrecy = "sealed",
         shreddable: bool = False,
-        contract: Contract = "at_most_once",
-        keep: str | None = None,
-        delay: str | None = None,
+        declared: _Declared = _LIVE,
     ) -> Route[T]:
         if secrecy == "group" and addr.placeholders:
             raise WiringError(
@@ -72,15 +89,48 @@ class Route(RouteBase, Generic[T]):
         self.schema = schema
         self.secrecy = secrecy
         self.shreddable = shreddable
-        self.contract = contract
-        self.keep = keep
-        self.delay = delay
+        self._declared = declared
         return self
 
     @property
+    def keep(self) -> str | None:
+        """How long the mesh stores its events. A graph alone ignores this and the other options for storing; see `route`."""
+        return self._declared.keep
+
+    @property
+    def keep_bytes(self) -> int | None:
+        """How many bytes of its events the mesh stores; None is the default."""
+        return self._declared.keep_bytes
+
+    @property
+    def keep_events(self) -> int | None:
+        """How many of its events the mesh stores; None is no limit."""
+        return self._declared.keep_events
+
+    @property
+    def latest(self) -> bool:
+        """Whether the mesh stores only the newest value of each key."""
+        return self._declared.latest
+
+    @property
+    def delay(self) -> str | None:
+        """How long a producer may collect events before it stores them."""
+        return self._declared.delay
+
+    @property
+    def compress(self) -> bool:
+        """Whether a producer compresses its batches."""
+        return self._declared.compress
+
+    @property
     def is_durable(self) -> bool:
-        """Whether it was declared with a contract that stores its events."""
-        return self.contract != "at_most_once"
+        """Whether the mesh stores it: it has `keep` or `latest`, or belongs to another site."""
+        return self.keep is not None or self.latest or self.addr.site is not None
+
+    @property
+    def has_history(self) -> bool:
+        """Whether the mesh stores every event, and not only the latest values."""
+        return self.is_durable and not self.latest
 
     @cached_property
     def address(self) -> str:
@@ -144,14 +194,22 @@ class Route(RouteBase, Generic[T]):
             its own key if it has one
         :raises WiringError: if the name is invalid
         """
-        contract: Contract = "latest" if self.contract == "latest" else "at_least_once"
-        return Route(self.addr.at_site(site), self.schema, self.secrecy, False, contract)
+        return Route(self.addr.at_site(site), self.schema, self.secrecy, False, _Declared(latest=self.latest))
 
     def at(self, address: Address) -> Route[T]:
         """Return a route like this one, with another address."""
-        return Route(
-            address, self.schema, self.secrecy, self.shreddable, self.contract, self.keep, self.delay
-        )
+        return Route(address, self.schema, self.secrecy, self.shreddable, self._declared)
+
+    def with_options(self, **options: Unpack[_StorageOptions]) -> Route[T]:
+        """Return this route with other values for `keep`, `keep_bytes`, `keep_events`, `latest`, `delay` or `compress`.
+
+        >>> Route.parse("shop/sales/cents", Schema.int()).with_options(keep="7d").is_durable
+        True
+
+        :raises WiringError: as `route`
+        """
+        merged: dict[str, Any] = {**self._declared._asdict(), **options}
+        return Route(self.addr, self.schema, self.secrecy, self.shreddable, _validate(**merged))
 
     @classmethod
     def parse(cls, text: str, schema: Schema[T]) -> Route[T]:
@@ -179,8 +237,7 @@ class Route(RouteBase, Generic[T]):
         return Route(addr, schema, self.secrecy, self.shreddable)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        options = self.secrecy, self.shreddable, self.contract, self.keep, self.delay
-        return type(self), (self.addr, self.schema, *options)
+        return type(self), (self.addr, self.schema, self.secrecy, self.shreddable, self._declared)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Route) and other.addr == self.addr and other.schema.id == self.schema.id
@@ -192,10 +249,7 @@ class Route(RouteBase, Generic[T]):
         return f"<Route {self.text} of {self.schema.name}>"
 
 
-class _Options(TypedDict, total=False):
-    keep: Duration | None
-    contract: Contract | None
-    delay: Duration | None
+class _Options(_StorageOptions, total=False):
     plane: str
     layer: str
     variant: str
@@ -228,8 +282,11 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     *path: Any,
     schema: Any = None,
     keep: Duration | None = None,
-    contract: Contract | None = None,
+    keep_bytes: int | None = None,
+    keep_events: int | None = None,
+    latest: bool = False,
     delay: Duration | None = None,
+    compress: bool = False,
     plane: str = "read",
     layer: str = "logical",
     variant: str = "meta",
@@ -241,8 +298,8 @@ def route(  # pyright: ignore[reportInconsistentOverload]
 
     >>> route("kiln-7/thermal/celsius", float)
     <Route kiln-7/thermal/celsius of float>
-    >>> route("shop/sales/cents", int, keep="7d").contract
-    'at_least_once'
+    >>> route("shop/sales/cents", int, keep="7d").is_durable
+    True
     >>> route("kiln-7", "thermal", "celsius", schema=Schema.float("°C")).address
     'read.logical.kiln-7.thermal.celsius.meta'
 
@@ -251,11 +308,15 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         the family a group of its streams. A part may be a placeholder. Each is plain text: it is escaped, and may then have 48 bytes
     :param schema: the type of the values, or a `Schema`. It may also follow the path without its name
     :param keep: makes the route durable: how long the mesh stores its events, such as `"7d"` or `"forever"`
-    :param contract: what `Node.share` describes. None: `at_least_once` with `keep`, else `at_most_once`. Producers and
-        readers follow it, unless they pass another one
+    :param keep_bytes: the size of the stored events, at least 1 MiB and by default 256 MiB. Beyond it the oldest are removed
+    :param keep_events: how many events are stored; by default there is no limit. A later run can raise each of these three limits,
+        but only `meshfold route keep` lowers one
+    :param latest: makes the route durable, but stores only the newest value of each key, without an age limit
     :param delay: how long the producer of a durable route may collect events, at most an hour. They then share one frame, which
         saves bytes on the disk and between sites. They wait in memory, so a crash loses them; closing the node and waiting for
         `reached` store them at once
+    :param compress: compress each batch of events before it is encrypted. Do not use it if an attacker can choose text in
+        events that may share a batch with secrets, because the compressed size would reveal them. Only the producer needs it
     :param plane: `read`, `write`, `state`, `query` or `debug`
     :param layer: `logical`, `raw`, `bulk`, `internal`, `shadow` or `ephemeral`
     :param variant: the role of the route on its plane, such as `meta`, `event`, `request` or `state`
@@ -272,19 +333,45 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         path = path[:-1]
     check_choice("secrecy", secrecy, get_args(Secrecy))
     address = Address.of(*path_parts(path), plane=plane, layer=layer, variant=variant)
-    contract = contract or ("at_most_once" if keep is None else "at_least_once")
-    check_choice("contract", contract, get_args(Contract))
-    durations = _keep_text(keep, contract), _delay_text(delay, contract)
-    made = Route(address, as_schema(schema), secrecy, shreddable, contract, *durations)
+    declared = _validate(keep, keep_bytes, keep_events, latest, delay, compress)
+    made = Route(address, as_schema(schema), secrecy, shreddable, declared)
     return made if site is None else made.at_site(site)
 
 
-def _delay_text(delay: Duration | None, contract: Contract) -> str | None:
+def _validate(
+    keep: Duration | None,
+    keep_bytes: int | None,
+    keep_events: int | None,
+    latest: bool,
+    delay: Duration | None,
+    compress: bool,
+) -> _Declared:
+    for name, flag in (("latest", latest), ("compress", compress)):
+        if type(flag) is not bool:
+            raise WiringError(f"{name} cannot be {flag!r:.80}", fix="use True or False", item=name)
+    for name, limit, valid in (
+        ("keep_bytes", keep_bytes, _KEEP_BYTES),
+        ("keep_events", keep_events, _KEEP_EVENTS),
+    ):
+        if limit is not None and (type(limit) is not int or limit not in valid):
+            fix = f"use a whole number from {valid.start} to {valid[-1]}"
+            raise WiringError(f"{name} cannot be {limit!r:.80}", fix=fix, item=name)
+    if latest and (keep, keep_events) != (None, None):
+        raise WiringError(
+            "latest=True stores one value of each key, so keep= and keep_events= do not apply",
+            fix="leave them out; keep_bytes= limits its size",
+            item="keep",
+        )
+    if keep is None and not latest:
+        for name, option in (("keep_bytes", keep_bytes), ("keep_events", keep_events), ("delay", delay)):
+            if option is not None:
+                raise WiringError(f"{name}= does not apply to a live route", fix='add keep="7d"', item=name)
+    return _Declared(_keep_text(keep), keep_bytes, keep_events, latest, _delay_text(delay), compress)
+
+
+def _delay_text(delay: Duration | None) -> str | None:
     if delay is None:
         return None
-    if contract not in ("at_least_once", "latest"):
-        fix = 'leave it out, or use keep= or contract="latest"'
-        raise WiringError(f"delay= does not apply to `{contract}`", fix=fix, item="delay")
     seconds = to_seconds(delay, "delay")
     if not 0 < seconds <= _DELAY_S_MAX:
         raise WiringError(f"delay cannot be {delay!r}", fix="use a time of at most an hour", item="delay")
@@ -332,11 +419,9 @@ def as_schema(schema: Any) -> Schema[Any]:
     return known if isinstance(schema, Schema) else Schema.of(known)
 
 
-def _keep_text(keep: Duration | None, contract: Contract) -> str | None:
+def _keep_text(keep: Duration | None) -> str | None:
     if keep is None:
         return None
-    if contract in ("at_most_once", "latest"):
-        raise WiringError(f"keep= does not apply to `{contract}`", fix="leave one of them out", item="keep")
     if keep == "forever":
         return "forever"
     seconds = to_seconds(keep, "keep")

@@ -46,7 +46,6 @@ Text: TypeAlias = str
 Bytes: TypeAlias = bytes
 Integer: TypeAlias = int
 Boolean: TypeAlias = bool
-Compress = Literal["never", "safe"]
 MergeRule = Literal["last_writer", "max", "union", "counter"]
 #: Converters that one schema remembers.
 CONVERTERS_MAX: Final = 64
@@ -72,8 +71,6 @@ class Schema(Generic[T]):
     :param unit: the unit of the values, such as `°C`. Part of the identity
     :param version: the version of the type, from 1. Raise it for a change that is not compatible. Readers
         reject events of other versions, except those registered with `accepts`
-    :param compress: `safe` lets the mesh compress frames before it seals them. Use it only if no attacker can choose text
-        next to secrets in the same frame, because the compressed size would reveal the secrets
     :param codec: encodes and decodes values. None for scalars, which the engine encodes itself
     :param merge: see `merged`
     :raises SchemaMismatch: if the version is not an int from 1 to 2^31 - 1, or the merge rule does not fit the type
@@ -86,7 +83,6 @@ class Schema(Generic[T]):
         name: str,
         unit: str | None = None,
         version: int = 1,
-        compress: Compress = "never",
         codec: Codec | None = None,
         merge: MergeRule | None = None,
     ) -> None:
@@ -104,7 +100,6 @@ class Schema(Generic[T]):
         self.name = name
         self.unit = unit
         self.version = version
-        self.compress: Compress = compress
         self.codec = codec
         #: the schemas whose events are converted to this one, by identity; see `accepts`
         self.upcasters: dict[Bytes, Upcaster] = {}
@@ -120,11 +115,9 @@ class Schema(Generic[T]):
         return self.__dict__ | {"_converters": {}}
 
     @classmethod
-    def bytes(
-        cls, name: Text = "bytes", *, version: Integer = 1, compress: Compress = "never"
-    ) -> Schema[bytes]:
+    def bytes(cls, name: Text = "bytes", *, version: Integer = 1) -> Schema[bytes]:
         """Bytes, stored unchanged."""
-        return cast("Schema[bytes]", cls("bytes", name=name, version=version, compress=compress))
+        return cast("Schema[bytes]", cls("bytes", name=name, version=version))
 
     @classmethod
     def float(
@@ -133,7 +126,6 @@ class Schema(Generic[T]):
         name: Text = "float",
         *,
         version: Integer = 1,
-        compress: Compress = "never",
     ) -> Schema[float]:
         """64-bit floats (IEEE 754 binary64, 8 bytes little-endian), including NaN and infinities.
 
@@ -144,27 +136,25 @@ class Schema(Generic[T]):
 
         :param unit: the unit of the values. Part of the identity
         """
-        return cast("Schema[float]", cls("float", name=name, unit=unit, version=version, compress=compress))
+        return cast("Schema[float]", cls("float", name=name, unit=unit, version=version))
 
     @classmethod
-    def int(cls, name: Text = "int", *, version: Integer = 1, compress: Compress = "never") -> Schema[int]:
+    def int(cls, name: Text = "int", *, version: Integer = 1) -> Schema[int]:
         """64-bit signed ints, 8 bytes little-endian. Bools are not accepted."""
-        return cast("Schema[int]", cls("int", name=name, version=version, compress=compress))
+        return cast("Schema[int]", cls("int", name=name, version=version))
 
     @classmethod
-    def bool(cls, name: Text = "bool", *, version: Integer = 1, compress: Compress = "never") -> Schema[bool]:
+    def bool(cls, name: Text = "bool", *, version: Integer = 1) -> Schema[bool]:
         """Bools, one byte: 0 or 1."""
-        return cast("Schema[bool]", cls("bool", name=name, version=version, compress=compress))
+        return cast("Schema[bool]", cls("bool", name=name, version=version))
 
     @classmethod
-    def str(cls, name: Text = "str", *, version: Integer = 1, compress: Compress = "never") -> Schema[str]:
+    def str(cls, name: Text = "str", *, version: Integer = 1) -> Schema[str]:
         """Text, encoded as UTF-8. Text with lone surrogates is not accepted."""
-        return cast("Schema[str]", cls("str", name=name, version=version, compress=compress))
+        return cast("Schema[str]", cls("str", name=name, version=version))
 
     @classmethod
-    def json(
-        cls, of: type[Value], *, name: Text | None = None, version: Integer = 1, compress: Compress = "never"
-    ) -> Schema[Value]:
+    def json(cls, of: type[Value], *, name: Text | None = None, version: Integer = 1) -> Schema[Value]:
         """JSON of a dataclass, `msgspec.Struct`, `TypedDict` or pydantic model. Writers and readers validate it.
 
         Only the fields of the declared type are written, not those that a subclass adds.
@@ -187,12 +177,10 @@ class Schema(Generic[T]):
 
         codec = json_codec(of)
         called = name or getattr(of, "__name__", None) or repr(of)
-        return Schema("json", name=called, version=version, compress=compress, codec=codec)
+        return Schema("json", name=called, version=version, codec=codec)
 
     @classmethod
-    def protobuf(
-        cls, of: type[Proto], *, name: Text | None = None, version: Integer = 1, compress: Compress = "never"
-    ) -> Schema[Proto]:
+    def protobuf(cls, of: type[Proto], *, name: Text | None = None, version: Integer = 1) -> Schema[Proto]:
         """Messages of a generated protobuf class, encoded deterministically.
 
         :raises SchemaMismatch: if `of` is not a message class, or protobuf is not installed
@@ -200,7 +188,7 @@ class Schema(Generic[T]):
         from meshfold.core.schema.protobuf_codec import ProtobufCodec
 
         codec = ProtobufCodec(of)
-        return Schema("protobuf", name=name or codec.name, version=version, compress=compress, codec=codec)
+        return Schema("protobuf", name=name or codec.name, version=version, codec=codec)
 
     @classmethod
     def numpy(
@@ -210,7 +198,6 @@ class Schema(Generic[T]):
         *,
         name: Text | None = None,
         version: Integer = 1,
-        compress: Compress = "never",
     ) -> Schema[numpy.ndarray[Any, Any]]:
         """NumPy arrays of one dtype and shape: C order, little-endian, no padding. Decoded arrays are read-only views.
 
@@ -221,7 +208,7 @@ class Schema(Generic[T]):
         from meshfold.core.schema.numpy_codec import NumpyCodec
 
         codec = NumpyCodec(dtype, shape)
-        return Schema("numpy", name=name or codec.name, version=version, compress=compress, codec=codec)
+        return Schema("numpy", name=name or codec.name, version=version, codec=codec)
 
     @classmethod
     def tensor(
@@ -232,7 +219,6 @@ class Schema(Generic[T]):
         unit: Text | None = None,
         name: Text | None = None,
         version: Integer = 1,
-        compress: Compress = "never",
     ) -> Schema[NDArray[Any]]:
         """Arrays of numbers, each with its own shape. Publishing copies one once, and readers get read-only views.
 
@@ -258,9 +244,7 @@ class Schema(Generic[T]):
         from meshfold.core.schema.tensor_codec import TensorCodec, layout_of
 
         codec = TensorCodec({"": layout_of(dtype, rank)})
-        return Schema(
-            "tensor", name=name or codec.name, unit=unit, version=version, compress=compress, codec=codec
-        )
+        return Schema("tensor", name=name or codec.name, unit=unit, version=version, codec=codec)
 
     @staticmethod
     def empty_tensor(shape: Sequence[Integer], dtype: Any) -> NDArray[Any]:
@@ -286,9 +270,7 @@ class Schema(Generic[T]):
         return empty_tensor(shape, dtype)
 
     @classmethod
-    def arrow(
-        cls, schema: Any, *, name: Text = "arrow", version: Integer = 1, compress: Compress = "never"
-    ) -> Schema[Any]:
+    def arrow(cls, schema: Any, *, name: Text = "arrow", version: Integer = 1) -> Schema[Any]:
         """Record batches of one Arrow schema. Each event is one batch, decoded as a `pyarrow.RecordBatch`.
 
         :param schema: a schema of any library that supports the Arrow PyCapsule interface. Values may come from any such
@@ -297,7 +279,7 @@ class Schema(Generic[T]):
         """
         from meshfold.core.schema.arrow_codec import ArrowCodec
 
-        return Schema("arrow", name=name, version=version, compress=compress, codec=ArrowCodec(schema))
+        return Schema("arrow", name=name, version=version, codec=ArrowCodec(schema))
 
     @classmethod
     def of(cls, of: type[Value], *, name: Text | None = None, version: Integer = 1) -> Schema[Value]:
@@ -455,7 +437,6 @@ class Schema(Generic[T]):
             name=self.name,
             unit=self.unit,
             version=self.version,
-            compress=self.compress,
             codec=self.codec,
             merge=rule,
         )

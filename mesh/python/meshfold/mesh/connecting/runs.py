@@ -28,8 +28,6 @@ from meshfold.mesh.store.routes import DurableRoutes
 __all__ = ("ConnectorRuns",)
 
 CONNECTORS_MAX: Final = 1024
-#: What the broker keeps of each route beside that of a source.
-SIDE_BYTES: Final = 16 * 1024 * 1024
 _WAITING: Final = FlowPolicy("propagate", overflow="block")
 
 
@@ -47,7 +45,8 @@ class ConnectorRuns:
         trust: MeshTrust,
         scope: Scope,
         routes: DurableRoutes,
-        share: Callable[..., Bridge],
+        share: Callable[[Route[Any]], Bridge],
+        share_in_cut: Callable[[Route[Any], FlowPolicy], Bridge],
         write_servers: Mapping[str, WriteServer],
         election: Callable[[str], Election],
     ) -> None:
@@ -56,6 +55,7 @@ class ConnectorRuns:
         self._scope = scope
         self._routes = routes
         self._share = share
+        self._share_in_cut = share_in_cut
         self._write_servers = write_servers
         self._election = election
         self._runs: dict[str, ConnectorRun] = {}
@@ -73,11 +73,8 @@ class ConnectorRuns:
         requests = [] if options.setpoints is None else [options.setpoints.request]
         for owned in (route, *sides, *requests):
             self._trust.require(Action.OWN, owned)
-        # A program may have shared it with limits of its own.
-        if not getattr(self._routes.shared(route.address), "in_cut", False):
-            self._share(route, contract="effectively_once", flow=_WAITING)
-        for side in sides:
-            self._share(side, contract="effectively_once", flow=_WAITING, keep_bytes=SIDE_BYTES)
+        for output in (route, *sides):
+            self._share_in_cut(output, _WAITING)
         election = self._election(election_of(options.name)) if options.failover else None
         gate = self._routes.source_gate
         committer = self._routes.committer

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 from meshfold.core import Route, Schema
 
 __all__ = ("Quality", "RefusedRecord", "quality_route", "refused_route")
 
 T = TypeVar("T")
+#: What the broker keeps of each route beside that of a source.
+SIDE_BYTES: Final = 16 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,4 +46,6 @@ def refused_route(into: Route[Any]) -> Route[RefusedRecord]:
 
 def _beside(into: Route[Any], suffix: str, schema: Schema[T]) -> Route[T]:
     address = replace(into.addr, stream=f"{into.addr.stream}-{suffix}")
-    return Route(address, schema, into.secrecy, into.shreddable, "at_least_once", into.keep)
+    return Route(address, schema, into.secrecy, into.shreddable).with_options(
+        keep=into.keep, keep_bytes=SIDE_BYTES
+    )

@@ -13,7 +13,7 @@ from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.mesh.base.forks import check_process
 from meshfold.mesh.base.reply import Reply
-from meshfold.mesh.base.supervised import State, Supervised
+from meshfold.mesh.base.supervised import Supervised
 
 __all__ = ("Bridge", "Level")
 
@@ -25,8 +25,8 @@ LEVELS = get_args(Level)
 class Bridge(Supervised, ABC):
     """A route between this graph and the mesh. Made by `Node.share` and `Node.read`.
 
-    Contract `at_most_once`: an event arrives once or never, and events of one incarnation of a producer arrive in order. The
-    reader counts every lost event as `dropped(link_loss)`. The other contracts store events: see `Node.share`.
+    On a live route an event arrives once or never, and events of one incarnation of a producer arrive in order. The
+    reader counts every lost event as `dropped(link_loss)`. A durable route stores its events.
     """
 
     #: why it gets nothing, if its node has found that out
@@ -36,28 +36,6 @@ class Bridge(Supervised, ABC):
         super().__init__(parent, what or f"the bridge of {route.text}")
         self.route = route
         self._pid = os.getpid()
-        #: the bridge that has taken its place
-        self._successor: Bridge | None = None
-
-    @property
-    def state(self) -> State:
-        """`starting`, `ready`, `failed` or `closed`. After a failure, `ready` raises the error."""
-        return self._state if self._successor is None else self._successor.state
-
-    def _hand_over(self, successor: Bridge) -> None:
-        """End, and stand for another bridge from now on."""
-        self._successor = successor
-        self._scope.close_soon()
-
-    async def _wait_for_either(self, timeout_s: float) -> Bridge:
-        try:
-            await self._wait_ready(timeout_s)
-        except WiringError:
-            if self._successor is None:
-                raise
-        if self._successor is not None:
-            await self._successor.ready(timeout_s)
-        return self
 
     @property
     @abstractmethod
@@ -67,7 +45,7 @@ class Bridge(Supervised, ABC):
     def ready(self, timeout: Duration = 5.0) -> Reply[Bridge]:
         """Wait until the bridge can move events: `await bridge.ready()`, or `.result()` outside the node's event loop.
 
-        A shared route does not wait for a mesh that is away. It takes events, and they wait as its contract says.
+        A shared route does not wait for a mesh that is away. It takes events, and they wait in memory or in its outbox.
 
         :param timeout: how long to wait
         :raises TransportTimeout: if it is not ready in time
@@ -75,7 +53,7 @@ class Bridge(Supervised, ABC):
         :raises Exception: the error that made the bridge fail, such as `GrantDenied`
         """
         timeout = to_seconds(timeout, "timeout")
-        return self._reply(self._wait_for_either(timeout))
+        return self._reply(self._wait_ready(timeout))
 
     def reached(self, level: Level, timeout: Duration | None = 30.0) -> Reply[None]:
         """Wait until all events that were published on this durable route before the call have come so far.
@@ -102,7 +80,7 @@ class Bridge(Supervised, ABC):
     def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
         raise WiringError(
             f"this bridge does not store {self.route.text}",
-            fix='share it with contract="at_least_once"',
+            fix='declare the route with keep="7d", and share it',
             item=self.route.text,
         )
 
@@ -115,4 +93,4 @@ class Bridge(Supervised, ABC):
 
     def close(self) -> Reply[None]:
         """Close the bridge. Events that were taken from the graph are sent first. Idempotent."""
-        return self._reply(self._scope.close()) if self._successor is None else self._successor.close()
+        return self._reply(self._scope.close())

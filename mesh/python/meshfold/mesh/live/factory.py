@@ -160,9 +160,6 @@ class BridgeFactory:
 
     def read(self, route: Route[Any]) -> IncomingBridge | MatchingBridge:
         """Read a route, or return its open bridge: whole events with PAYLOAD_OPEN, else metadata only."""
-        if route.addr.site is not None:
-            what = f"{route.text} is a route of another site, which is read from the store"
-            raise WiringError(what, fix="leave contract= out", item=route.text)
         bridges = self._bridges
         known = bridges.incoming.get(route.address) or bridges.matching.get(route.address)
         if known is not None and known.state not in ("closed", "failed"):

@@ -122,7 +122,7 @@ class FrameWriter:
             "count": batch.count,
             "hlc": stamp,
             "policy_epoch": self._trust.policy_epoch,
-            "compress": schema.compress == "safe" and not batch.mixed_sources,
+            "compress": self._route.compress and not batch.mixed_sources,
             "secrecy": self._route.secrecy,
         }
         sealer = self._sealer

@@ -5,22 +5,16 @@ To a named reader whose operators publish on the route, it is an observer: the p
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 
 from meshfold._native import notes
-from meshfold.core import EdgeCounters, Event, Graph, Overflow, Route
+from meshfold.core import EdgeCounters, Event, Graph, Route
 from meshfold.core.kernel.queue_note import QueueNote
 from meshfold.mesh.live.lanes import WaitingEvent
 
-__all__ = ("EventName", "GraphEvents")
-
-#: Handled events that are remembered.
-REMEMBERED_MAX: Final = 16_384
-
-#: The source of an event, as in `Batch`, and its number.
-EventName = tuple[bytes, int]
+__all__ = ("GraphEvents",)
 
 
 class GraphEvents:
@@ -35,8 +29,6 @@ class GraphEvents:
         self._open: OrderedDict[int, None] = OrderedDict()
         self._taken = 0
         self._final: EdgeCounters | None = None
-        #: the newest events that were handled. A producer can send some live before the voters know that it stores them
-        self.handled_last: deque[EventName] = deque(maxlen=REMEMBERED_MAX)
         #: events that are not tried again
         self.given_up_events = 0
 
@@ -57,12 +49,6 @@ class GraphEvents:
     def handled(self, events: Sequence[WaitingEvent[int]]) -> None:
         """Note that the handler has returned for events."""
         for waiting in events:
-            event = waiting.event
-            self.handled_last.append((event.route.tag + event.producer + event.incarnation, event.seq))
-        self._finish(events)
-
-    def _finish(self, events: Sequence[WaitingEvent[int]]) -> None:
-        for waiting in events:
             del self._open[waiting.ticket]
         self._note.handled = next(iter(self._open), self._taken + 1) - 1
 
@@ -72,19 +58,13 @@ class GraphEvents:
         if waiting.attempts:
             self._note.error = reason
             self._note.failures += 1
-        self._finish([waiting])
+        self.handled([waiting])
 
     def guard(self, event: Event[Any]) -> None:
         """Return None: only a reader of the store knows of crashes."""
 
-    def close(self, *, replaced: bool = False) -> None:
-        """Take no further events. Idempotent.
-
-        :param replaced: whether the handler gets the unfinished ones from the store, so that nobody has to wait for them here
-        """
+    def close(self) -> None:
+        """Take no further events. Idempotent."""
         if self._final is None:
             self._final = self._stream.counters
-            if replaced:
-                self._note.overflow = Overflow.DROP_OLDEST
-                self._note.handled = self._taken
             self._stream.close()

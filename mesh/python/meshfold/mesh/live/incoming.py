@@ -14,7 +14,6 @@ from typing import Any, Final, Literal
 from meshfold.core import Event, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import (
-    MeshfoldError,
     SchemaMismatch,
 )
 from meshfold.core.model.registry import FrameKind, Taint
@@ -200,13 +199,6 @@ class IncomingBridge(Bridge):
         self._gate.expect_repeats()
         return self.inlet.last_seq(*producer)
 
-    def give_way(self, open_reader: Callable[[], Bridge]) -> None:
-        """Stand for a reader of the store from now on, because nobody sends the route live. Fail if that cannot be opened."""
-        try:
-            self._hand_over(open_reader())
-        except MeshfoldError as error:
-            self._scope.fail("reading from the store", error)
-
     def pause(self) -> None:
         """Keep what arrives until `unpause`, or until it is too much, because earlier frames may be missing."""
         self._pause.begin()
@@ -353,8 +345,6 @@ class IncomingBridge(Bridge):
         """Over all producers: `frames`, `delivered`, `dropped` by reason, `held` events that wait for credit, `credit_words`
         (messages sent), and `unanswered` queries for retained values.
         """
-        if self._successor is not None:
-            return self._successor.counters
         delivered, dropped = self._accounts.totals()
         return {
             "frames": self._accounts.frames,

@@ -32,9 +32,11 @@ class DeclaresWork(Declares):
         self, lease_s: float, keep: Duration, keep_bytes: int | None
     ) -> Callable[[Sequence[TaskSpec]], Work]:
         """Return a function that declares a work with these settings."""
+        from meshfold.core import route
         from meshfold.mesh.store.options import ShareOptions
 
-        options = ShareOptions.of("effectively_once", keep, keep_bytes, None, None, None)
+        defaults = route("work/outputs/defaults", bytes, keep=keep, keep_bytes=keep_bytes)
+        options = ShareOptions.of(defaults).in_checkpoints()
         return lambda specs: self._declare(
             specs[0].name.work, lambda session: session.failover.works.start(specs, lease_s, options)
         )
@@ -54,7 +56,7 @@ class DeclaresWork(Declares):
 
         The function gets an empty graph: once now, and at each takeover. The routes that it reads must be durable. They are read
         from their first stored event, in the order of the store. Position, state and outputs are committed in one write, so
-        readers with a durable contract get each output once. Other effects of functions and observers may repeat.
+        their readers get each output once. Other effects of functions and observers may repeat.
 
         :param name: `a-z 0-9 . _ / -`, short enough for one part of a route
         :param outputs: the routes to store for other nodes. None: all that operators write, except those of the layer `internal`

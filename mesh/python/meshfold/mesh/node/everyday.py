@@ -1,4 +1,4 @@
-"""The methods of `Node` that most programs need. Each shares or reads its routes by itself, as their contracts say."""
+"""The methods of `Node` that most programs need. Each shares or reads its routes by itself, as they are declared."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from meshfold.core.errors import TransportTimeout, WiringError, WouldBlock
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.registry import Action
-from meshfold.core.model.route import Contract, check_route
+from meshfold.core.model.route import check_route
 from meshfold.core.operators.ends import MovableOperator
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live.base import LEVELS, Bridge, Level
@@ -68,16 +68,16 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         """The local graph."""
 
     @abstractmethod
-    def share(self, r: Route[Any], *, contract: Contract | None = None) -> Bridge:
+    def share(self, r: Route[Any]) -> Bridge:
         """See `Node.share`."""
 
     @abstractmethod
-    def read(self, r: Route[Any], *, since: datetime | None = None) -> Bridge:
+    def read(self, r: Route[Any]) -> Bridge:
         """See `Node.read`."""
 
-    def _shared(self, r: Route[Any], contract: Contract | None = None) -> Bridge:
+    def _shared(self, r: Route[Any]) -> Bridge:
         with self._bridging:
-            return self._running().shared(r) or self.share(r, contract=contract)
+            return self._running().shared(r) or self.share(r)
 
     def publish(
         self,
@@ -145,14 +145,13 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         :raises WiringError: if the capacity is below 1
         """
         since_ns = SystemClock.wall_ns()
-        has_history = check_route(r).contract in ("at_least_once", "effectively_once")
+        has_history = check_route(r).has_history
         graph = self._tail_graph(r) if has_history else self.graph
-        is_latest = r.contract == "latest"
-        stream = graph.stream(r, replay_latest=is_latest, capacity=capacity, overflow="drop_oldest")
+        stream = graph.stream(r, replay_latest=r.latest, capacity=capacity, overflow="drop_oldest")
         if not r.is_durable:
             stream.leave_out(partial(self._is_retained, since_ns))
         try:
-            read = partial(self._tail, r, since_ns) if has_history else partial(self._read_once, r, since_ns)
+            read = partial(self._tail, r, since_ns) if has_history else partial(self._read_once, r)
             self._declare(f"the stream of {r.text}", read)
         except BaseException:
             stream.close()
@@ -170,16 +169,12 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
     def _tail(self, r: Route[Any], since_ns: int, session: Session) -> None:
         session.trust.require(Action.META_READ, r)
         since = _instant(since_ns)
-        session.scope.call_soon_threadsafe(lambda: session.store.routes.tail(r, self._tail_graph(r), since))
+        session.scope.call_soon_threadsafe(lambda: session.tail(r, self._tail_graph(r), since))
 
-    def _read_once(self, r: Route[Any], since_ns: int, session: Session) -> None:
+    def _read_once(self, r: Route[Any], session: Session) -> None:
         with self._bridging:
-            if is_private(r) or session.bridges.is_read(r.address):
-                return
-            if r.is_durable:
+            if not is_private(r) and not session.bridges.is_read(r.address):
                 self.read(r)
-            else:
-                session.work_outputs.read(r, lambda: self.read(r, since=_instant(since_ns)))
 
     def _is_retained(self, since_ns: int, event: Event[Any]) -> bool:
         """Whether an event is an older value that the bridge has fetched when it began. No other is judged by a clock."""
@@ -209,10 +204,11 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
                 session.me,
                 session.trust,
                 session.bridges,
-                session.work_outputs,
                 session.scope,
                 self._shared,
+                session.share_in_cut,
                 self.read,
+                session.read_in_cut,
                 session.store,
             )
             return self._pipes

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypedDict, Ty
 
 from meshfold.core import Event, Retry, Route
 from meshfold.core.durations import Duration
-from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.route import check_route
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live import Bridge
@@ -82,7 +81,6 @@ class _Options(TypedDict, total=False):
     retry: Retry | None
     linger: Duration | None
     name: str | None
-    contract: Literal["at_least_once", "at_most_once"] | None
     since: Literal["first", "last"] | int | datetime | None
 
 
@@ -91,13 +89,7 @@ class HandlesEvents(Declares):
 
     @abstractmethod
     def _run_handler(
-        self,
-        session: Session,
-        r: Route[Any],
-        spec: HandlerSpec,
-        options: ReadOptions | None,
-        *,
-        is_durable: bool,
+        self, session: Session, r: Route[Any], spec: HandlerSpec, options: ReadOptions | None
     ) -> Bridge:
         """Start a handler, as `Session.run_handler` does."""
 
@@ -120,7 +112,6 @@ class HandlesEvents(Declares):
         batch: int | None = None,
         linger: Duration | None = None,
         name: str | None = None,
-        contract: Literal["at_least_once", "at_most_once"] | None = None,
         since: Literal["first", "last"] | int | datetime | None = None,
     ) -> _OnDecorator[Any, Any]:
         """Decorate a function that handles the events of a route. It works before and after the node is entered.
@@ -132,7 +123,8 @@ class HandlesEvents(Declares):
         error the event is tried again, while other keys go on until about 4,096 events wait. If the function raises `Rejected`, or
         `retry` is used up, the event becomes a dead letter: see `meshfold reader show`. After a crash, events can come twice.
         On a live route a failure is counted, and a handler that is too slow loses the oldest events, which are counted, too.
-        A route that is declared as `latest` is handled like a live one, but each run begins with the newest stored value of each key.
+        A route with `latest=True` is handled like a live one, but each run begins with the newest stored value of each key.
+        If the producer disagrees on whether the route is durable, `meshfold status` has a problem.
         Of several replicas, one at a time runs the handlers.
 
         :param concurrency: how many calls may run at once, up to 1,024. Above 1, events without a key have no order
@@ -141,28 +133,27 @@ class HandlesEvents(Declares):
         :param batch: call the function with lists of up to so many. A list that fails is tried again in halves
         :param linger: how long an event waits for a full batch: seconds, a `timedelta`, or a text such as `200ms`
         :param name: of the position and the dead letters; by default that of the function. With a new name it begins anew
-        :param contract: None reads from the store if the route is durable, also if it becomes so later, and else live
-        :param since: where a handler without a saved position begins, as for `read`
+        :param since: for a route with `keep`: where a handler without a saved position begins, as for `read`
         :raises WiringError: if an option is invalid, the function is a generator or does not take one argument, or the route has
-            a handler or a reader with this name
+            a durable handler with this name
         :raises GrantDenied: if this node holds no grant with META_READ on the route. Without PAYLOAD_OPEN the handler waits
         """
         from meshfold.mesh.live.handler_spec import HandlerSpec
-        from meshfold.mesh.store.options import ReadOptions
+        from meshfold.mesh.store.options import ReadOptions, require_durable
 
         check_route(r)
-        check_choice("contract", contract or "at_least_once", ("at_least_once", "at_most_once"))
-        has_history = contract is None and r.contract in ("at_least_once", "effectively_once")
-        is_durable = has_history or contract == "at_least_once" or since is not None
+        if since is not None:
+            require_durable(r, "since= does not apply")
 
         def decorate(function: Callable[[Argument], Result]) -> Handler[Argument, Result]:
             spec = HandlerSpec.of(function, name, concurrency, retry, batch, linger)
-            is_live = contract == "at_most_once"
-            options = ReadOptions(contract or "at_least_once", None if is_live else spec.name, since)
-            stored = None if is_live else options
+            options = None
+            if r.latest:
+                options = ReadOptions("latest", None, since)
+            elif r.is_durable:
+                options = ReadOptions("at_least_once", spec.name, since)
             run = self._declare(
-                f"the handler {spec.name}",
-                lambda session: self._run_handler(session, r, spec, stored, is_durable=is_durable),
+                f"the handler {spec.name}", lambda session: self._run_handler(session, r, spec, options)
             )
             return Handler(function, spec.name, run)
 

@@ -142,11 +142,6 @@ class Hints:
         if reader is not self._bridges.incoming.get(route.address):
             if (await self._voters.ask_once(DURABLE_STATE, AskState(route.address, None))).state is not None:
                 return
-            if answer.is_shared:
-                self._warn(
-                    f'{route.text} is read from the store, but shared only live; declare it with keep="7d" at both ends'
-                )
-                return
             stored = await self._voters.ask_once(DURABLE_ROUTES, ListRoutes())
             similar = [*similar, *(listed.address for listed in stored.routes)]
         if answer.is_shared:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
+from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import Action
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
@@ -36,7 +38,14 @@ class NetworkHost:
         discovery: Discovery,
         bridges: Bridges,
         store: LazyStore,
+        *,
+        share_in_cut: Callable[[Route[Any], FlowPolicy], Bridge],
+        read_in_cut: Callable[[Route[Any], str], Bridge],
     ) -> None:
+        #: shares a durable route whose events are stored with the node's cuts
+        self.share_in_cut = share_in_cut
+        #: reads a durable route, and saves the position under a name with the node's cuts
+        self.read_in_cut = read_in_cut
         #: the event loop of the node, in which `attach` and `detach` must run
         self.loop = scope.loop
         #: the folder of the node's own files

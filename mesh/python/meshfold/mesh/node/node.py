@@ -20,9 +20,8 @@ from meshfold.core import Event, Graph, Route, SystemClock
 from meshfold.core.concurrency.scope import error_text
 from meshfold.core.durations import Duration, Instant, instant_ns, to_seconds
 from meshfold.core.errors import WiringError
-from meshfold.core.model.arguments import check_choice, suggestion
+from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.policy import FlowPolicy
-from meshfold.core.model.registry import CONTRACTS, Contract
 from meshfold.core.model.route import check_route
 from meshfold.mesh.base.forks import check_process, register_after_fork
 from meshfold.mesh.base.reply import Reply
@@ -163,17 +162,11 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
             pipes.connect(operator)
 
     def _run_handler(
-        self,
-        session: Session,
-        r: Route[Any],
-        spec: HandlerSpec,
-        options: ReadOptions | None,
-        *,
-        is_durable: bool,
+        self, session: Session, r: Route[Any], spec: HandlerSpec, options: ReadOptions | None
     ) -> Bridge:
         if self._replica is None:
-            return session.run_handler(r, spec, options, is_durable=is_durable)
-        return self._replica.handlers.add(session, r, spec, options, is_durable=is_durable)
+            return session.run_handler(r, spec, options)
+        return self._replica.handlers.add(session, r, spec, options)
 
     @classmethod
     def open(
@@ -277,22 +270,18 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
         self,
         r: Route[Any],
         *,
-        contract: Contract | None = None,
         express: bool = False,
         fence: Fence | None = None,
         flow: FlowPolicy | None = None,
         grace: Duration | None = None,
-        keep: Duration | None = None,
-        keep_bytes: int | None = None,
-        keep_events: int | None = None,
         outbox_bytes: int | None = None,
         token: Token | None = None,
     ) -> Bridge:
         """Publish a route of this graph to the mesh from now on. A request route also accepts write requests.
 
-        :param contract: None takes that of the route, and its `keep`. `at_most_once` stores nothing. The others store events on this node's disk and at the broker, in order
-            (see `Bridge.reached`): `at_least_once` all; `effectively_once` all, in one write with the positions of this node's
-            `effectively_once` readers and the state of its operators; `latest` the newest of each key
+        The events of a durable route are stored on this node's disk and at the broker, in order: see `Bridge.reached`. The route
+        declares whether and how long they are stored. If it is live here, but stored in the mesh, `meshfold status` has a problem.
+
         :param express: never wait for more events. Otherwise events that follow a frame within 1 ms are sent together
         :param fence: for a request route: accept only writers with the token of the current leader
         :param flow: what happens when readers on other nodes that use `block` are slow. With `propagate` (the default) up to
@@ -300,39 +289,29 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
             `block` makes `publish` wait, `reject` makes it raise. With `isolate` events are sent without waiting for readers.
             With `block`, publish with `apublish` or from another thread, because the node's event loop does the sending.
             On a durable route up to 262,144 events wait for the outbox; then `reject` (the default) or `block` applies.
-        :param keep: how long the broker keeps events, such as `12h` or `forever`; the default is `7d`
-        :param keep_bytes: their size, 256 MiB by default; beyond it the oldest are removed. A later `share` can only raise these limits
-        :param keep_events: how many events the broker keeps
-        :param outbox_bytes: the space on this node's disk, 256 MiB by default
-        :param token: for `latest`: the token of this node's leadership; values with a lower one are then ignored
+        :param outbox_bytes: for a route with `keep`: the space on this node's disk, 256 MiB by default
+        :param token: for a route with `latest=True`: the token of this node's leadership; values with a lower one are then ignored
         :param grace: the time for which the route is sent without hearing a voter, if that is to be less than the mesh's grace
             period; at least 15. A reader that was revoked meanwhile can read for that long. Afterwards events wait here
         :raises ConfigError: if `grace` is too short or too long
         :raises GrantDenied: if this node holds no grant with OWN on the route
         :raises SchemaMismatch: if the schema is not compatible with one of the same version that the route was shared with. On a
             durable route the voters find that, so `ready` raises it
-        :raises WiringError: if an option does not fit the contract, the route takes no requests and has a fence, a bridge does not
+        :raises WiringError: if an option does not fit the route, the route takes no requests and has a fence, a bridge does not
             support the flow, or this node has shared 16,384 routes
         """
         grace = None if grace is None else to_seconds(grace, "grace")
-        chosen = contract or check_route(r).contract
-        self._check_contract(chosen)
-        if keep is None and chosen in ("at_least_once", "effectively_once"):
-            keep = r.keep
-        storing = (keep, keep_bytes, keep_events, outbox_bytes, token)
         options = None
-        if chosen != "at_most_once":
+        if check_route(r).is_durable or outbox_bytes is not None or token is not None:
             from meshfold.mesh.store.options import ShareOptions
 
-            options = ShareOptions.of(chosen, *storing)
-        elif any(option is not None for option in storing):
-            raise WiringError("at_most_once stores nothing", fix='pass contract="at_least_once"', item=r.text)
+            options = ShareOptions.of(r, outbox_bytes, token)
 
         def start(session: Session) -> Bridge:
             if grace is not None:
                 session.bridge_factory.rule.limit_grace(r, grace)
             if options is None:
-                return session.bridge_factory.share(r, express, fence, flow)
+                return session.share_live(r, express, fence, flow)
             session.presence.hints.sharing_durably(r)
             return session.store.routes.share(r, options, flow, express=express, fence=fence)
 
@@ -359,43 +338,33 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
         self,
         r: Route[Any],
         *,
-        contract: Contract | None = None,
-        name: str | None = None,
         since: Literal["first", "last"] | int | datetime | None = None,
+        latest: bool = False,
     ) -> Bridge:
         """Read a route of another node into this graph: whole events with PAYLOAD_OPEN, else their metadata only.
 
-        A route that is declared as durable, the output of a work, a route of another site, and any route with options are read from the store. Others are
-        read live, at most once.
+        A live route is read at most once, and a durable one from the store. No offset is saved, so each run begins at `since`. To
+        continue after a restart, use `on` or `pipe`. If the producer disagrees on whether the route is durable, `meshfold status`
+        has a problem.
+
         The store is read as fast as this graph gives credit, so attach observers first. The reader gets
         what was stored since this node has had its right. Earlier events need `reads_since`.
 
-        :param contract: `at_least_once`, the default for the store: after a crash, events that may be repeated are tainted
-            DELIVERY_DUPLICATED. `effectively_once` saves the position with the operators' state and their output, and restores
-            that state. `latest` begins with the newest stored value of each key, whichever contract stored it
-        :param name: saves the position in this node's folder; a reader with that name resumes there
-        :param since: where a reader without a saved position begins: at the `first` (default) or `last` stored event, at the first
+        :param since: for a route with `keep`: begin at the `first` (default) or `last` stored event, at the first
             one with at least this sequence number, or at what the broker stored from this time on
+        :param latest: begin with the newest stored value of each key. It works on any durable route, and is implied if the route has
+            `latest=True`
         :raises GrantDenied: if this node holds no grant with META_READ on the route
-        :raises WiringError: if an option does not fit the contract, this node reads the route with other options, or it reads
+        :raises WiringError: if an option does not fit the route, this node reads the route with other options, or it reads
             16,384 routes live
         """
-        what = f"the bridge of {check_route(r).text}"
-        if self._session is not None:
-            self._session.presence.hints.look_soon()
-        if contract is None:
-            is_plain = (name, since) == (None, None)
-            if is_plain and not r.is_durable:
-                read_stored = partial(self.read, r, contract="at_least_once")
-                return self._declare(what, lambda session: session.work_outputs.read(r, read_stored))
-            contract = r.contract if is_plain and r.contract != "effectively_once" else "at_least_once"
-        if contract == "at_most_once" and (name, since) == (None, None):
-            return self._declare(what, lambda session: session.bridge_factory.read(r))
-        from meshfold.mesh.store.options import ReadOptions
+        options = None
+        if check_route(r).is_durable or latest or since is not None:
+            from meshfold.mesh.store.options import ReadOptions, require_durable
 
-        self._check_contract(contract)
-        options = ReadOptions(contract, name, since)
-        return self._declare(what, lambda session: session.store.routes.read(r, options))
+            require_durable(r, "since= and latest= do not apply")
+            options = ReadOptions("latest" if latest or r.latest else "at_least_once", None, since)
+        return self._declare(f"the bridge of {r.text}", lambda session: session.read(r, options))
 
     def merge(self, r: Route[T], sites: Sequence[str | None], *, into: Route[T]) -> Bridge:
         """Read the `latest` route `r` of several sites, and publish one value for each key on `into`, in this graph.
@@ -478,12 +447,6 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
                 parents=parents,
             )
         )
-
-    @staticmethod
-    def _check_contract(contract: str) -> None:
-        if contract not in CONTRACTS:
-            what = f"contract {contract!r} is none of {', '.join(CONTRACTS)}"
-            raise WiringError(what, fix=suggestion(contract, CONTRACTS), item=contract)
 
     @property
     def control_log(self) -> NodeLog:

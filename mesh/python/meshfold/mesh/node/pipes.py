@@ -18,7 +18,6 @@ from meshfold.core import Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
-from meshfold.core.model.route import Contract
 from meshfold.core.operators.ends import MovableOperator
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
@@ -26,7 +25,6 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.node.failure_log import FailureLog
 from meshfold.mesh.node.silence import has_history, is_read_time, tell_read_time
-from meshfold.mesh.node.work_outputs import WorkOutputs
 from meshfold.mesh.store.lazy_store import LazyStore
 from meshfold.security.capability import pattern_overlap
 
@@ -52,7 +50,7 @@ def is_private(route: Route[Any]) -> bool:
 class Pipes:
     """The ends of the pipelines of one node.
 
-    :param share: shares a route with a contract, unless it is shared
+    :param share: shares a route, unless it is shared
     :param read: `Node.read`
     :param store: is loaded only if a pipeline has a durable input
     """
@@ -62,19 +60,21 @@ class Pipes:
         me: ThisNode,
         trust: MeshTrust,
         bridges: Bridges,
-        work_outputs: WorkOutputs,
         scope: Scope,
-        share: Callable[[Route[Any], Contract | None], Bridge],
-        read: Callable[..., Bridge],
+        share: Callable[[Route[Any]], Bridge],
+        share_in_cut: Callable[[Route[Any]], Bridge],
+        read: Callable[[Route[Any]], Bridge],
+        read_in_cut: Callable[[Route[Any], str], Bridge],
         store: LazyStore,
     ) -> None:
         self._me = me
         self._trust = trust
         self._bridges = bridges
-        self._work_outputs = work_outputs
         self._scope = scope
         self._share = share
+        self._share_in_cut = share_in_cut
         self._read_route = read
+        self._read_in_cut = read_in_cut
         self._store = store
         self._lock = threading.RLock()
         #: by address: the outputs, the durable inputs of pipelines with outputs, and the readers that save no position
@@ -120,8 +120,8 @@ class Pipes:
             together = [other for other, graph in self._waiting.items() if graph is None]
             apart = [other for other in (*together, operator) if self._must_run_apart(other, resumed)]
             for route in outputs:
-                if not is_private(route):
-                    self._share(route, "effectively_once" if has_history(route) else None)
+                if not is_private(route) and self._store.shared(route.address) is None:
+                    (self._share_in_cut if has_history(route) else self._share)(route)
             self._written.update(route.address for route in outputs)
             self._resumed = resumed
             self._waiting[operator] = None
@@ -205,10 +205,8 @@ class Pipes:
             resumes = any(other.resumes and route.addr.covers(other.route.addr) for other in waiting)
             if has_history(route):
                 self._read_stored(route, resumes)
-            elif route.is_durable:
-                self._read_route(route)
             else:
-                self._work_outputs.read(route, partial(self._read_stored, route, resumes))
+                self._read_route(route)
 
     def _scope_of(self, operator: MovableOperator) -> Scope:
         """Return a scope that closes soon after a pipeline."""
@@ -246,8 +244,8 @@ class Pipes:
 
     def _read_stored(self, route: Route[Any], resumes: bool) -> Bridge:
         if resumes:
-            return self._read_route(route, contract="effectively_once", name=READER)
-        self._unsaved[route.address] = self._read_route(route, contract="at_least_once")
+            return self._read_in_cut(route, READER)
+        self._unsaved[route.address] = self._read_route(route)
         return self._unsaved[route.address]
 
 

@@ -40,7 +40,7 @@ class NodePlacement:
         is stored. Lossy connections are always `at_most_once`
     :param capacity: with `effectively_once`, an output waits while a reader lacks so many of its events, or 64 frames of byte
         streams. They stay in memory meanwhile. Connections with `durable=True` do not wait for their reader
-    :param keep: how long the broker keeps events, and `keep_bytes` how much of each output, as for `Node.share`
+    :param keep: how long the broker keeps events, and `keep_bytes` how much of each output, as for `route`
     :raises WiringError: for another contract, or a capacity below 1
     """
 
@@ -176,14 +176,15 @@ class NodePlacement:
         flow = FlowPolicy("propagate", "bulk_payload" if r.schema.id == FRAMES.id else None, overflow="block")
         if not self._durable:
             return self._node.share(r, flow=flow)
-        return self._node.share(
-            r, flow=flow, contract="effectively_once", keep=self._keep, keep_bytes=self._keep_bytes
-        )
+        return self._node.network_host.share_in_cut(self._stored(r), flow)
+
+    def _stored(self, r: Route[Any]) -> Route[Any]:
+        return r.with_options(keep="7d" if self._keep is None else self._keep, keep_bytes=self._keep_bytes)
 
     def _read(self, r: Route[Any], lossy: bool) -> Bridge:
         if lossy or not self._durable:
             return self._node.read(r)
-        return self._node.read(r, contract="effectively_once", name="network", since="first")
+        return self._node.network_host.read_in_cut(self._stored(r), "network")
 
     def _close(self, now: Callable[[Route[Any], bool], bool]) -> None:
         """Close some of the bridges that are no longer wanted. A node that has stopped has closed them itself."""

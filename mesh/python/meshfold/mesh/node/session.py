@@ -12,7 +12,7 @@ import contextlib
 import math
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from meshfold.core import Graph, Route
 from meshfold.core.concurrency.scope import Scope, error_text
@@ -39,6 +39,7 @@ from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.node.arrival import Step, arrive, arrive_within
+from meshfold.mesh.node.durability_check import DurabilityCheck
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.failure_log import FailureLog
 from meshfold.mesh.node.graph_queries import answer_graph_queries
@@ -50,7 +51,6 @@ from meshfold.mesh.node.reporter import Reporter
 from meshfold.mesh.node.retained_search import answer_event_search
 from meshfold.mesh.node.route_tables import RouteTables
 from meshfold.mesh.node.span_attributes import span_attributes
-from meshfold.mesh.node.work_outputs import WorkOutputs
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.credentials import Credentials
 from meshfold.mesh.presence.discovery import Discovery
@@ -74,6 +74,10 @@ from meshfold.mesh.voter.voter_role import VoterRole
 from meshfold.mesh.voter.voter_services import VoterParts
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
+    from meshfold.consensus import Fence
+    from meshfold.core.model.policy import FlowPolicy
     from meshfold.mesh.live.handler_spec import HandlerSpec
     from meshfold.mesh.node.calls import Calls
     from meshfold.mesh.node.network_host import NetworkHost
@@ -119,6 +123,7 @@ class _Presence(NamedTuple):
     receiver: HeartbeatReceiver
     discovery: Discovery
     hints: Hints
+    durability: DurabilityCheck
 
 
 class _Clients(NamedTuple):
@@ -252,8 +257,9 @@ class Session:
             me, trust, refusals, scope, self.requester, voters, bridges, contacts, heartbeats, receiver
         )
         hints = Hints(me, trust, stages.handlers.child("hints"), voters, bridges)
+        durability = DurabilityCheck(stages.handlers.child("durability"), voters)
         return _Presence(
-            clock_check, credentials, contacts, key_relay, heartbeats, receiver, discovery, hints
+            clock_check, credentials, contacts, key_relay, heartbeats, receiver, discovery, hints, durability
         )
 
     def _create_live_parts(self, bridge_scope: Scope) -> WriteClient:
@@ -407,50 +413,70 @@ class Session:
         calls: Calls = vars(self).setdefault("calls", made)
         return calls
 
-    @cached_property
-    def work_outputs(self) -> WorkOutputs:
-        """The plain reads, which may turn out to be of the output of a work."""
-        made = WorkOutputs(
-            self.me,
-            self.bridges,
-            self.bridge_factory,
-            self.policy_sync,
-            self.voter_client,
-            self.handler_scope,
-        )
-        outputs: WorkOutputs = vars(self).setdefault("work_outputs", made)
-        return outputs
-
     def shared(self, route: Route[Any]) -> Bridge | None:
         """Return the open bridge that shares a route. For a route that is declared as durable, only one that stores it."""
         live = None if route.is_durable else self.bridges.outgoing.get(route.address)
         return self.store.shared(route.address) or (None if live is None or live.state == "closed" else live)
 
-    def run_handler(
-        self, route: Route[Any], spec: HandlerSpec, options: ReadOptions | None, *, is_durable: bool
+    def share_live(
+        self, route: Route[Any], express: bool, fence: Fence | None, flow: FlowPolicy | None
     ) -> Bridge:
-        """Start a handler. See `Node.on`."""
-        from meshfold.mesh.node.handler_run import HandlerRun
+        """Share a live route. See `Node.share`."""
+        return self._checked("publishes", self.bridge_factory.share(route, express, fence, flow))
+
+    def share_in_cut(self, route: Route[Any], flow: FlowPolicy | None = None) -> Bridge:
+        """Share a durable route whose events are stored only with the node's cuts. Raises as `Node.share`."""
+        from meshfold.mesh.store.options import ShareOptions
+
+        self.presence.hints.sharing_durably(route)
+        options = ShareOptions.of(route).in_checkpoints()
+        return self.store.routes.share(route, options, flow, express=False, fence=None)
+
+    def read(self, route: Route[Any], options: ReadOptions | None) -> Bridge:
+        """Read a route into the graph: from the store with these options, else live. See `Node.read`."""
+        self.presence.hints.look_soon()
+        bridge = (
+            self.bridge_factory.read(route) if options is None else self.store.routes.read(route, options)
+        )
+        return self._checked("reads", bridge)
+
+    def read_in_cut(self, route: Route[Any], name: str) -> Bridge:
+        """Read a durable route into the graph, and save the position under a name with the node's cuts."""
+        from meshfold.mesh.store.options import ReadOptions
+
+        return self.read(route, ReadOptions("effectively_once", name, None))
+
+    def tail(self, route: Route[Any], graph: Graph, since: datetime) -> None:
+        """See `DurableRoutes.tail`."""
+        if (bridge := self.store.routes.tail(route, graph, since)) is not None:
+            self._checked("reads", bridge)
+
+    def _checked(self, use: Literal["reads", "publishes"], bridge: Bridge) -> Bridge:
+        if not self.me.quiet:
+            self.presence.durability.add(use, bridge)
+        return bridge
+
+    def run_handler(self, route: Route[Any], spec: HandlerSpec, options: ReadOptions | None) -> Bridge:
+        """Start a handler. See `Node.on`.
+
+        :param options: None for a live route
+        """
+        from meshfold.mesh.node.live_handler import LiveHandler
 
         self.presence.hints.look_soon()
         self.trust.require(Action.META_READ, route)
-        if options is not None:
-            self.store.routes.require_free_name(route, options)
-        run = HandlerRun(
-            self.me,
-            self.records.recorder,
-            self._stages.handlers,
-            self.bridges,
-            self.bridge_factory,
-            self.store,
-            route,
-            spec,
-            options,
-            is_durable=is_durable,
-        )
-        if options is not None:
-            self.store.routes.reserve_name(route, options, run)
-        return run
+        scope = self._stages.handlers
+        if options is None or route.latest:
+
+            def read() -> Bridge | None:
+                return None if self.bridges.reading_the_store(route) else self.read(route, options)
+
+            return LiveHandler(self.me.graph, self.records.recorder, scope, route, spec, read)
+        routes = self.store.routes
+        routes.require_free_name(route, options)
+        handler = routes.handle(scope, route, options, spec)
+        routes.reserve_name(route, options, handler)
+        return self._checked("reads", handler)
 
     def site_parts(self) -> Parts:
         """Return the parts that links between sites need."""
@@ -483,6 +509,8 @@ class Session:
             self.presence.discovery,
             self.bridges,
             self.store,
+            share_in_cut=self.share_in_cut,
+            read_in_cut=self.read_in_cut,
         )
 
     async def start(self, wait_s: float | None, *, needs_keys: bool, is_command: bool) -> None:

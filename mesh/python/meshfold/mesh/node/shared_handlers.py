@@ -182,13 +182,7 @@ class SharedHandlers:
         return scope
 
     def add(
-        self,
-        replica: Session,
-        route: Route[Any],
-        spec: HandlerSpec,
-        options: ReadOptions | None,
-        *,
-        is_durable: bool,
+        self, replica: Session, route: Route[Any], spec: HandlerSpec, options: ReadOptions | None
     ) -> Bridge:
         """Declare a handler. Takes and raises what `Session.run_handler` does."""
         key = f"{spec.name} of {route.text}"
@@ -201,7 +195,7 @@ class SharedHandlers:
         handler = self._handlers[key] = _SharedHandler(
             self._scope_in(replica),
             route,
-            lambda member: member.run_handler(route, finishing, options, is_durable=is_durable),
+            lambda member: member.run_handler(route, finishing, options),
             lambda: self._remove(key),
         )
         return handler

@@ -37,7 +37,7 @@ _FAMILY: Final = "read-time"
 
 def has_history(given: Route[Any]) -> bool:
     """Return whether all events of a route are stored."""
-    return given.contract in ("at_least_once", "effectively_once")
+    return given.has_history
 
 
 def is_read_time(given: Route[Any]) -> bool:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from meshfold.core import Route
 from meshfold.mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold.mesh.base.durations import duration_text
 from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
@@ -156,8 +157,6 @@ class Declare(ChangeRequest, frozen=True):
     #: `election:number` of the sender's leadership, and a voter's signature of it
     token: str = ""
     proof: bytes = b""
-    #: whether it is the output of a work, which is not also sent live
-    by_work: bool = False
     #: the id of a schema whose description is too large to be sent
     large_schema_id: _Tag | None = None
 
@@ -237,8 +236,14 @@ class RouteState(Record, frozen=True):
     expired_events: Count = 0
     newest: Anchor = Anchor()
     generation: str = ""
-    #: as in `Declare`
-    by_work: bool = False
+
+    def declare(self, route: Route[Any]) -> Route[Any]:
+        """Return a route with the options that a reader needs. A reader does not use the retention."""
+        return (
+            route.with_options(latest=True)
+            if self.contract == "latest"
+            else route.with_options(keep="forever")
+        )
 
     def is_newer_than(self, version: int) -> bool:
         """Return whether the schema that a producer has declared last has a higher version."""

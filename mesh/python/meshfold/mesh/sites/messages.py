@@ -131,7 +131,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
     #: rises with each offer of this route in one run
     serial: Number
     route: _Text
-    #: whether the route has the contract `latest`, whose values do not expire
+    #: whether the route has only its latest values, which do not expire
     latest: bool
     floor: Mark
     head: Mark

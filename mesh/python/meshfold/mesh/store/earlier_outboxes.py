@@ -23,7 +23,6 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.route import Secrecy
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.this_node import ThisNode
-from meshfold.mesh.protocol.replicas import member_of
 from meshfold.mesh.protocol.store import Retention
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.downstream import poll_until
@@ -127,12 +126,11 @@ class EarlierOutboxes:
         return RouteWriter(self._me, scope, self._log, self._committer, route, options, route.address)
 
     async def hand_over(self, route: Route[Any], options: ShareOptions) -> None:
-        """Leave an outbox to the bridge of its route. Note the route if the next run may not share it. Raises as `LocalStore`."""
+        """Leave an outbox to the bridge of its route. Note the route, because the next run may not share it. Raises as `LocalStore`."""
         self._shared.add(route.address)
         if (scope := self._kept.pop(route.address, None)) is not None:
             await scope.close()
-        is_replica = member_of(self._me.name) != self._me.name
-        if (route.is_durable or is_replica) and options.token is None:
+        if options.token is None:
             await self._note(route, options)
 
     async def _note(self, route: Route[Any], options: ShareOptions) -> None:

@@ -13,7 +13,6 @@ from meshfold.core import Event, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import DecodeError, MeshfoldError
 from meshfold.core.model.registry import Action, Taint
-from meshfold.mesh.live.graph_events import EventName
 from meshfold.mesh.live.handler_calls import FOR_EVER, HandlerCalls
 from meshfold.mesh.live.handler_spec import HandlerSpec
 from meshfold.mesh.live.lanes import WaitingEvent
@@ -56,8 +55,6 @@ class HandlerRead(CursorRead):
         self._trust = trust
         self._spec = spec
         self._tally: Counter[str] = Counter()
-        #: the events that the handler has had before the route was known to be durable
-        self.handled_live: set[EventName] = set()
         self._newest: Event[Any] | None = None
         # Added before the reader's cleanup, so the calls go on until that has waited for them.
         self._handling = self._scope.child("handling")
@@ -94,10 +91,6 @@ class HandlerRead(CursorRead):
             )
         verdicts = self.cursor.verdicts(opened)
         pending = {event.seq for event in events if not self.cursor.was_finished(opened, event.seq)}
-        if self.handled_live:
-            had = self.handled_live.intersection((batch.source, seq) for seq in pending)
-            self.handled_live -= had
-            pending -= {seq for _, seq in had}
         account = self._accounts.of(batch)
         account.offered += len(pending)
         account.pending += len(pending)

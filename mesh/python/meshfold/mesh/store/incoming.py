@@ -114,7 +114,7 @@ class DurableRead(Bridge):
         if state is not None and state.contract == "latest" != self.options.contract:
             raise WiringError(
                 f"{self.route.text} keeps only its latest values",
-                fix='read it with contract="latest"',
+                fix="declare it with latest=True instead of keep=",
                 item=self.route.text,
             )
 

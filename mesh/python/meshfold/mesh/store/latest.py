@@ -29,7 +29,7 @@ LOADS_MAX: Final = 4
 
 
 class LatestRead(DurableRead):
-    """A reader with the contract `latest`. It is ready when the graph has all stored values.
+    """A reader of the latest values of a route. It is ready when the graph has all stored values.
 
     If it has missed events, it loads all values again, and delivers those that it does not have.
     """

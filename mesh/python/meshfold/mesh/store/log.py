@@ -171,8 +171,6 @@ class DurableLog:
         contract: str,
         retention: Retention,
         token: Token | None = None,
-        *,
-        by_work: bool = False,
     ) -> Declared:
         """Tell the voters that this node stores a route, and how long it should be kept. That never shortens its retention.
 
@@ -196,7 +194,6 @@ class DurableLog:
             route.secrecy,
             token="" if token is None else str(token),
             proof=b"" if token is None else token.proof,
-            by_work=by_work,
             large_schema_id=None if description else route.schema.id,
         )
         return await self._declare(query)
@@ -274,7 +271,7 @@ class DurableLog:
             "count": batch.count,
             "hlc": stamp,
             "policy_epoch": self._trust.policy_epoch,
-            "compress": route.schema.compress == "safe" and not getattr(batch, "mixed_sources", True),
+            "compress": route.compress and not getattr(batch, "mixed_sources", True),
             "secrecy": "none" if route.secrecy == "none" else "sealed",
         }
         if address is None and fields["schema_id"] == route.schema.id and not self._is_declared(route):

@@ -1,4 +1,4 @@
-"""Checks the options of `Node.share` and `Node.read` for durable routes."""
+"""How a durable route is stored and read."""
 
 from __future__ import annotations
 
@@ -6,18 +6,14 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, Literal
 
-import msgspec
-
 from meshfold.consensus import Token
 from meshfold.core import Route
-from meshfold.core.durations import Duration, as_text
-from meshfold.core.errors import ConfigError, WiringError
-from meshfold.mesh.base.durations import parse_duration
+from meshfold.core.durations import to_seconds
+from meshfold.core.errors import WiringError
 from meshfold.mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN, Retention
 
-__all__ = ("ReadOptions", "ShareOptions")
+__all__ = ("ReadOptions", "ShareOptions", "require_durable")
 
-KEEP: Final = "7d"
 NAME_MAX: Final = 128
 
 
@@ -29,58 +25,52 @@ class ShareOptions:
     retention: Retention
     outbox_bytes: int
     token: Token | None
-    #: whether the route is the output of a work
-    by_work: bool = False
 
     @classmethod
     def of(
-        cls,
-        contract: str,
-        keep: Duration | None,
-        keep_bytes: int | None,
-        keep_events: int | None,
-        outbox_bytes: int | None,
-        token: Token | None,
+        cls, route: Route[Any], outbox_bytes: int | None = None, token: Token | None = None
     ) -> ShareOptions:
-        """Return the options with their defaults.
+        """Return the options that follow from the declaration of a route.
 
-        :raises WiringError: if one is invalid, or does not apply to the contract
+        :raises WiringError: if the route is live, or an argument is invalid or does not apply to it
         """
-        latest = contract == "latest"
-        if latest and (keep, keep_events, outbox_bytes) != (None, None, None):
-            raise WiringError(
-                "`latest` keeps one value of each key, without an age limit",
-                fix="use keep_bytes only",
-                item="keep",
-            )
-        if token is not None and not latest:
-            raise WiringError("token= needs the contract `latest`", item="token")
-        try:
-            age_s = (
-                None
-                if latest or keep == "forever"
-                else parse_duration(as_text(KEEP if keep is None else keep, "keep"), "keep")
-            )
-            size_bytes = SIZE_BYTES if keep_bytes is None else keep_bytes
-            retention = msgspec.convert(
-                {"age_s": age_s, "size_bytes": size_bytes, "events": keep_events}, Retention
-            )
-        except ConfigError as error:
-            raise WiringError(error.what, fix=f"{error.fix}, or `forever`", item="keep") from None
-        except msgspec.ValidationError:
-            what = f"keep_bytes must be a whole number from {SIZE_BYTES_MIN}, and keep_events one from 1"
-            raise WiringError(what, item="keep") from None
+        require_durable(route, "it is not stored")
+        if route.latest and outbox_bytes is not None:
+            fix = "use keep_bytes= on the route"
+            raise WiringError("outbox_bytes= does not apply to latest values", fix=fix, item="outbox_bytes")
+        if token is not None and not route.latest:
+            raise WiringError("token= needs a route with latest=True", item="token")
         if outbox_bytes is not None and outbox_bytes < SIZE_BYTES_MIN:
             raise WiringError(f"outbox_bytes must be at least {SIZE_BYTES_MIN}", item="outbox_bytes")
-        # The store of `latest` must never be full before a snapshot replaces its entries.
-        return cls(contract, retention, size_bytes // 4 if latest else outbox_bytes or SIZE_BYTES, token)
+        age_s = None if route.keep is None or route.keep == "forever" else to_seconds(route.keep, "keep")
+        retention = Retention(age_s, route.keep_bytes or SIZE_BYTES, route.keep_events)
+        if route.latest:
+            # The store must never be full before a snapshot replaces its entries.
+            return cls("latest", retention, retention.size_bytes // 4, token)
+        return cls("at_least_once", retention, outbox_bytes or SIZE_BYTES, None)
+
+    def in_checkpoints(self) -> ShareOptions:
+        """Return the options for events that are stored only together with a checkpoint. Latest values never are."""
+        return self if self.contract == "latest" else replace(self, contract="effectively_once")
 
     def for_output(self, route: Route[Any]) -> ShareOptions:
-        """Return the options of a work for one of its outputs. The `keep` of the route replaces that of the work."""
-        options = self
-        if route.keep is not None:
-            options = ShareOptions.of(self.contract, route.keep, self.retention.size_bytes, None, None, None)
-        return replace(options, by_work=True)
+        """Return the options of a work for one of its outputs. The retention of the route replaces that of the work."""
+        if route.keep is None:
+            return self
+        size_bytes = route.keep_bytes or self.retention.size_bytes
+        return ShareOptions.of(route.with_options(keep_bytes=size_bytes)).in_checkpoints()
+
+
+def require_durable(route: Route[Any], consequence: str) -> None:
+    """Return if a route is declared as durable.
+
+    :param consequence: ends the sentence "ROUTE is live, so ..."
+    :raises WiringError: if it is live
+    """
+    if not route.is_durable:
+        raise WiringError(
+            f"{route.text} is live, so {consequence}", fix='declare the route with keep="7d"', item=route.text
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,14 +86,8 @@ class ReadOptions:
 
     def __post_init__(self) -> None:
         since = self.since
-        if self.contract in ("latest", "at_most_once") and (self.name, since) != (None, None):
-            raise WiringError(
-                f"name= and since= do not apply to `{self.contract}`", fix="leave them out", item="since"
-            )
-        if self.contract == "effectively_once" and self.name is None:
-            raise WiringError(
-                "`effectively_once` stores its position under a name", fix="pass name=", item="name"
-            )
+        if self.contract == "latest" and since is not None:
+            raise WiringError("since= does not apply to latest values", fix="leave it out", item="since")
         if self.name is not None and not (0 < len(self.name) <= NAME_MAX and self.name.isprintable()):
             raise WiringError(f"a reader's name has 1 to {NAME_MAX} printable characters", item="name")
         if isinstance(since, datetime):

@@ -1,4 +1,4 @@
-"""`DurableShare`: the bridge of a route that is shared with a durable contract."""
+"""`DurableShare`: the bridge of a route that is durable and shared."""
 
 from __future__ import annotations
 

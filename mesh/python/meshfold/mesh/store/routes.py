@@ -115,7 +115,7 @@ class DurableRoutes:
         """Share a route, or return its open bridge. See `Node.share`."""
         known = self._shares.get(route.address)
         if known is not None and known.state != "closed":
-            if known.options != options:
+            if known.options not in (options, options.in_checkpoints()):
                 raise _in_use(route, "shared")
             return known
         self._require_folder(route)
@@ -151,8 +151,8 @@ class DurableRoutes:
         known = self._shares.get(address)
         return None if known is None or known.state == "closed" else known
 
-    def tail(self, route: Route[Any], graph: Graph, since: datetime) -> None:
-        """Read a route into a graph that has only streams, unless that is done already. Call it in the node's event loop."""
+    def tail(self, route: Route[Any], graph: Graph, since: datetime) -> Bridge | None:
+        """Read a route into a graph that has only streams. Return None if that is done already. Call it in the node's event loop."""
         key = f"{route.address} for streams"
         known = self._bridges.stored.get(key)
         if not self._scope.closing and (not isinstance(known, TailRead) or known.is_closing):
@@ -161,6 +161,8 @@ class DurableRoutes:
                 self._me, self._records, self._scope, self.log, self.committer, route, options, graph
             )
             bridge.start()
+            return bridge
+        return None
 
     def replay(self, scope: Scope, route: Route[Any], graph: Graph) -> TailRead:
         """Read a route from its first stored event into a graph that has one pipeline, until the scope closes."""
@@ -256,11 +258,6 @@ class DurableRoutes:
                 await share.reached("durable", timeout_s)
         return await PastRead(self.log, self._records.refusals.reject, route, span).run(take, timeout_s)
 
-    async def has_position(self, route: Route[Any], options: ReadOptions) -> bool:
-        """Return whether a reader has saved a position. Raises as `LocalStore`."""
-        owns_folder = self._me.start_record is not None
-        return owns_folder and await self.committer.store.note(note_key(route, options)) is not None
-
     def _named_readers(self) -> list[CursorRead]:
         bridges = (*self._reads.values(), *self._handlers.values())
         return [bridge for bridge in bridges if isinstance(bridge, CursorRead) and bridge.state != "closed"]
@@ -288,7 +285,7 @@ class DurableRoutes:
         if shared is None or shared.state == "closed" or shared.options.contract == "latest":
             raise WiringError(
                 f"{event.route.text} does not store its events",
-                fix='share it with contract="at_least_once"',
+                fix='declare the route with keep="7d", and share it',
                 item=event.route.text,
             )
         await shared.reached("durable", timeout_s)

@@ -71,9 +71,7 @@ class RouteWriter:
             route,
             me.identity.tag,
             self.outbox,
-            lambda: log.declare(
-                route, options.contract, options.retention, options.token, by_work=options.by_work
-            ),
+            lambda: log.declare(route, options.contract, options.retention, options.token),
             self._evict,
         )
 

@@ -41,6 +41,7 @@ from meshfold.mesh.voter.expected_members import ExpectedMembers
 from meshfold.mesh.voter.member_publisher import MemberPublisher
 from meshfold.mesh.voter.member_registry import MemberRegistry
 from meshfold.security import Identity, Opener
+from meshfold.security.capability import pattern_covers
 
 __all__ = ("ContactHandlers",)
 
@@ -183,6 +184,8 @@ class ContactHandlers:
             return FoundRoute(True, [])
         parts = request.address.split(".")
         shared = (*self._bridges.outgoing, *directory.shared_addresses())
+        if (wanted := parse_address(request.address)).placeholders:
+            return FoundRoute(any(pattern_covers(wanted.pattern, other) for other in shared), [])
         near = (other for other in shared if sum(map(str.__ne__, parts, other.split("."))) == 1)
         return FoundRoute(False, list(filter(may_read, islice(near, SIMILAR_MAX))))
 

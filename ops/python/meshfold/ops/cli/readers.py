@@ -181,7 +181,7 @@ def rewind(
     to: RewindTo = "first",
     yes: Yes = False,
 ) -> None:
-    """Let a reader read the stored events again. With `effectively_once`, the operators behind it begin with an empty state.
+    """Let a reader read the stored events again. The operators of a pipeline begin with an empty state.
 
     Example: meshfold reader rewind office save --yes
     """

@@ -68,7 +68,7 @@ SCHEMAS: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str
 #: What `route show` adds to a line.
 NOTES = {
     "published": " (since its node started; for a task, on all nodes that have run it)",
-    "live": " (whether a plain `node.read` gets its events)",
+    "live": " (whether its owner also sends its events live)",
     "stored": " (of all runs; an outage can add repeats, which readers skip)",
 }
 LINE_CHARS_MAX = 1024 * 1024
@@ -85,7 +85,7 @@ class _StoredSize(Record, frozen=True):
 class _Shown(Record, frozen=True, kw_only=True, omit_defaults=True):
     """What `route show` adds to a `MeshRoute`."""
 
-    contract: str | None = None
+    latest: bool = False
     keep: Retention | None = None
     stored: _StoredSize | None = None
     readers: dict[str, FlowTotals]
@@ -121,7 +121,9 @@ async def _show(node: Node, text: str) -> tuple[MeshRoute, _Shown]:
     shown = _Shown(readers=readers, outboxes=outboxes, silent=audit.silent)
     if stored is not None:
         size = _StoredSize(stored.events, stored.size_bytes)
-        shown = msgspec.structs.replace(shown, contract=stored.contract, keep=stored.retention, stored=size)
+        shown = msgspec.structs.replace(
+            shown, latest=stored.contract == "latest", keep=stored.retention, stored=size
+        )
     return route, shown
 
 
@@ -164,7 +166,7 @@ async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
         raise
     if stored is None:
         return await ask(route.node) if route.node else None
-    r = route.as_route()
+    r = stored.declare(route.as_route())
     node.inspector.require(Action.PAYLOAD_OPEN, r)
     await node.read(r, **read_arguments(stored)).ready(LOAD_S)
     newest = max(
@@ -457,7 +459,7 @@ async def _outgoing(node: Node, text: str, schema: str | None, first: Any) -> Ro
     if address.variant != "request" and await stored_if_known(node, address.text):
         raise ConfigError(
             f"{address.short} is durable, and this command does not store events",
-            fix="publish from a program that shares the route with its contract",
+            fix="publish from a program that declares the route with keep= or latest=True",
             item=address.short,
         )
     if known := (await catalog_of(node, address)).routes:

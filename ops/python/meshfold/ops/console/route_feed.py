@@ -46,7 +46,7 @@ class RouteFeed:
         self._node = node
         self._pages: Counter[str] = Counter()
         #: how each of these routes is read; its first page decides
-        self._options: dict[str, ReadArguments] = {}
+        self._options: dict[str, tuple[Route[Any], ReadArguments]] = {}
 
     async def __call__(self, text: str) -> AsyncGenerator[_Values]:
         """Yield the last events, the latest value of each key, and the numbers in the events since the last update.
@@ -66,7 +66,7 @@ class RouteFeed:
             with graph.stream(route, capacity=POINTS_MAX, overflow="drop_oldest") as stream:
                 while True:
                     require(Action.PAYLOAD_OPEN, route)
-                    if self._options[route.address]:
+                    if self._options[route.address][1]:
                         await bridge.ready(LOAD_S)
                     events = list(stream.blocking(timeout=0))
                     recent.extend(events)
@@ -87,9 +87,9 @@ class RouteFeed:
 
     @contextlib.asynccontextmanager
     async def _reading(self, route: Route[Any], options: ReadArguments) -> AsyncGenerator[Bridge]:
-        options = self._options.get(route.address, options)
+        route, options = self._options.get(route.address, (route, options))
         bridge = self._node.read(route, **options)
-        self._options[route.address] = options
+        self._options[route.address] = route, options
         self._pages[route.address] += 1
         try:
             yield bridge

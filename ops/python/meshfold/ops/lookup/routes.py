@@ -11,7 +11,6 @@ import msgspec
 from meshfold.core import Address, Route, Schema
 from meshfold.core.concurrency.tasks import Subtasks
 from meshfold.core.errors import ConfigError, MeshfoldError, TransportTimeout
-from meshfold.core.model.registry import Contract
 from meshfold.core.model.route import Secrecy
 from meshfold.mesh.protocol.call import Record
 from meshfold.mesh.protocol.route_rows import AskRows, RouteRow, Rows
@@ -88,7 +87,7 @@ class RouteCatalog(Record, frozen=True):
 class ReadArguments(TypedDict, total=False):
     """Arguments of `Node.read`."""
 
-    contract: Contract
+    latest: bool
     since: Literal["last"]
 
 
@@ -154,7 +153,7 @@ async def stored_route(node: Node, address: Address) -> Route[Any]:
             fix="`meshfold route ls` lists the stored routes",
             item=address.short,
         )
-    return _only_stored(address, stored).as_route()
+    return stored.declare(_only_stored(address, stored).as_route())
 
 
 def _only_stored(address: Address, stored: RouteState) -> MeshRoute:
@@ -214,10 +213,12 @@ async def find_route(node: Node, text: str) -> tuple[Route[Any], ReadArguments]:
     """Return a route, and the arguments with which `Node.read` gives its current values. Raises as `describe_route`."""
     route, _ = await describe_route(node, text)
     stored = None if route.owners and route.published and route.live else await stored_if_known(node, text)
-    return route.as_route(), ReadArguments() if stored is None else read_arguments(stored)
+    if stored is None:
+        return route.as_route(), ReadArguments()
+    return stored.declare(route.as_route()), read_arguments(stored)
 
 
 def read_arguments(stored: RouteState) -> ReadArguments:
     """Return the arguments with which `Node.read` gives the current values of a durable route."""
     is_short = stored.contract == "latest" or stored.size_bytes <= SEARCH_BYTES_MAX
-    return {"contract": "latest"} if is_short else {"since": "last"}
+    return {"latest": True} if is_short else {"since": "last"}

@@ -41,6 +41,8 @@ class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
     payload: bytes
     #: a successor that stores it may have another schema
     schema_id: bytes
+    #: whether an event has the taint TRUST_MIXED_SOURCES, so that the batch must not be compressed
+    mixed_sources: bool = False
 
     @property
     def size_bytes(self) -> int:

@@ -214,7 +214,7 @@ class Work(Supervised):
                 raise incomplete_input(route)
         for route in self._outputs:
             retention = self._options.for_output(route).retention
-            await self._log.declare(route, "effectively_once", retention, by_work=True)
+            await self._log.declare(route, "effectively_once", retention)
 
     async def _prepare(self, candidacy: Candidacy) -> None:
         spec = candidacy.spec

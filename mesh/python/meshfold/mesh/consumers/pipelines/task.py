@@ -184,10 +184,10 @@ class TaskSpec:
 
 
 def incomplete_input(route: Route[Any]) -> WiringError:
-    """Return the error for an input with the contract `latest`."""
+    """Return the error for an input that has only its latest values."""
     return WiringError(
-        f"{route.text} has the contract `latest`, but work that fails over needs every event of its inputs",
-        fix="use a route with `at_least_once`",
+        f"{route.text} is stored with latest=True, but work that fails over needs every event of its inputs",
+        fix="use a route with keep=",
         item=route.text,
     )
 

@@ -231,7 +231,15 @@ class TaskGraph:
         while (batch := tap.drain(BATCH_EVENTS_MAX, BATCH_BYTES_MAX)) is not None:
             meta = guard_batch(batch.meta, f"fence {token}")
             outputs.append(
-                OutputBatch(route.address, batch.first_seq, batch.count, meta, batch.payload, route.schema.id)
+                OutputBatch(
+                    route.address,
+                    batch.first_seq,
+                    batch.count,
+                    meta,
+                    batch.payload,
+                    route.schema.id,
+                    batch.mixed_sources,
+                )
             )
             self.counters["published"] += batch.count
         if outputs:

@@ -1,7 +1,7 @@
 """Local enrolment: a process that can read a mesh's authority becomes a member under a name of its choice.
 
 The name decides the first grant. `outsider` gets none. Any other name owns the routes whose owner token is that name. In an open
-mesh it may also read everything, make and serve every call, and lead every election.
+mesh it may also read everything, make and serve every call, lead every election, run every consumer, and publish on `shared/>`.
 `operator` may administer everything. A name that begins with `link-` may
 run the links, and store what other sites send. Reserved names are refused. The rules add further grants.
 """
@@ -33,7 +33,7 @@ from meshfold.mesh.member.enrolment.restart_state import RestartState
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION, MIRRORS, SPANS
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.rules.reserved_names import RESERVED_NAMES, refuse_reserved_name
-from meshfold.mesh.rules.verbs import ADMIN, CALLS, READING
+from meshfold.mesh.rules.verbs import ADMIN, CALLS, READING, capabilities_of, route_pattern
 from meshfold.mesh.transport import Login
 from meshfold.security import Capability, Grant, Identity, NodeKeys, Trust
 
@@ -49,6 +49,8 @@ __all__ = (
 
 OPERATOR = "operator"
 OUTSIDER = "outsider"
+#: In an open mesh, every node may publish the routes of this owner.
+SHARED_OWNER = "shared"
 IDENTITY_MS = 365 * 86_400_000
 GRANT_MS = 30 * 86_400_000
 #: Logins are valid for a day, and renewed after two thirds of it.
@@ -224,7 +226,11 @@ def capabilities_for(name: str, *, is_open: bool, operator: bool = False) -> tup
     if is_open:
         all_calls = Capability(Action.WRITE_REQUEST | Action.OWN, f"{CALLS}.>")
         at_sites = Capability(Action.WRITE_REQUEST, "query.site.>")
-        return (Capability(READING | Action.LEAD, ">"), all_calls, at_sites, *ownership_of(name))
+        # Nodes that replace each other need the same consumers and outputs.
+        consumers = Capability(Action.WRITE_REQUEST | Action.OWN, capabilities_of("runs", "*")[0].pattern)
+        outputs = Capability(Action.OWN, route_pattern(f"{SHARED_OWNER}/>"))
+        everything = Capability(READING | Action.LEAD, ">")
+        return (everything, all_calls, at_sites, consumers, outputs, *ownership_of(name))
     # Its events, and its keys in the control log.
     own = (f"{start}.{escape_token(name)}.>" for start in ("read.logical", "state.internal"))
     return (*(Capability(READING, pattern) for pattern in own), *ownership_of(name))

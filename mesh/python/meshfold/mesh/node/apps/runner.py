@@ -12,11 +12,13 @@ from meshfold.core import Address, Route, Schema
 from meshfold.core.concurrency.tasks import first_of, wait_for_event
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.base.user_modules import import_user_module
+from meshfold.mesh.live import Bridge
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.apps.host_sampler import Sampler, routes_of
 from meshfold.mesh.node.running import run_node
 from meshfold.mesh.protocol.route_rows import ONLY_MAX, AskRows
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
+from meshfold.mesh.protocol.store import DURABLE_STATE, AskState
 
 __all__ = ("App", "load_app", "run_node")
 
@@ -50,11 +52,21 @@ def reader(routes: list[str]) -> App:
                     # A route that cannot be read must not delay the others.
                     with contextlib.suppress(MeshfoldError):
                         node.graph.flow.retain(r, history=HISTORY)
-                        await node.read(r).ready(READY_S)
+                        await (await _read_new_events(node, r)).ready(READY_S)
                         del missing[address]
             await wait_for_event(stop, CATALOG_S)
 
     return run
+
+
+async def _read_new_events(node: Node, r: Route[Any]) -> Bridge:
+    """Read a route as its producer has declared it. Without voters it is read live."""
+    stored = None
+    with contextlib.suppress(MeshfoldError):
+        stored = (await node.query(DURABLE_STATE, AskState(r.address))).state
+    if stored is None:
+        return node.read(r)
+    return node.read(stored.declare(r), since=None if stored.contract == "latest" else "last")
 
 
 async def _shared(node: Node, wanted: Collection[str]) -> dict[str, Route[Any]]:

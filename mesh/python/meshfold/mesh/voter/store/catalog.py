@@ -67,8 +67,6 @@ class RouteRecord(msgspec.Struct, frozen=True):
     outline: bytes = b""
     #: whether an operator has set the retention, so that writers do not change it
     pinned: bool = False
-    #: whether it was last declared as the output of a work
-    by_work: bool = False
 
     def listed_schema(self) -> dict[str, object]:
         """Return the descriptor of the latest schema, or its outline."""

@@ -257,7 +257,6 @@ class StoreHandlers:
             schemas=schemas,
             outline=outline,
             pinned=known is not None and known.pinned,
-            by_work=query.by_work,
         )
 
     async def follow(self, sender: Identity, query: FollowRoutes) -> Following:
@@ -491,9 +490,11 @@ class StoreHandlers:
 
 def _check_fits(query: Declare, token: Token, known: RouteRecord) -> None:
     if (query.contract == "latest") != (known.contract == "latest") and not is_mirror(query.route):
+        stored_with = "latest=True" if known.contract == "latest" else "keep="
+        declared_with = "latest=True" if query.contract == "latest" else "keep="
         raise WiringError(
-            f"{query.route} is stored with the contract {known.contract}, not {query.contract}",
-            fix="use another route, or remove its events with `meshfold route purge`",
+            f"{query.route} is stored with {stored_with}, but declared with {declared_with}",
+            fix="declare it as it is stored, or remove its events with `meshfold route purge`",
             item=query.route,
         )
     if known.election not in ("", token.election):

@@ -31,7 +31,6 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         expired_events=usage.expired_events,
         newest=usage.newest,
         generation=usage.generation,
-        by_work=record.by_work,
     )
 
 
