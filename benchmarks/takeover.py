@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 from meshfold.core import Action, Graph, Schema, mean, route
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.call import NOTHING
@@ -34,7 +35,7 @@ from benchmarks.cluster import clustered
 from benchmarks.reference import SYNC_INTERVAL, Figure
 
 if TYPE_CHECKING:
-    from meshfold.mesh.consumers.failover.work import Work
+    from meshfold.mesh.consumers.consumer import Consumer
 
 __all__ = ("TAKEOVER_FIGURES", "takeover")
 
@@ -56,7 +57,7 @@ def _round(hub: Node, value: float, expected: float) -> None:
             raise AssertionError("means are missing or wrong")
 
 
-def _freeze(node: Node, work: Work, stack: ExitStack) -> float:
+def _freeze(node: Node, stack: ExitStack) -> float:
     """Stop the event loop of a node until the stack is closed. Return when the last of its leases ends."""
     frozen = threading.Event()
     thawed = threading.Event()
@@ -64,7 +65,8 @@ def _freeze(node: Node, work: Work, stack: ExitStack) -> float:
     node._running().scope.loop.call_soon_threadsafe(frozen.set)
     node._running().scope.loop.call_soon_threadsafe(thawed.wait)
     frozen.wait()
-    return time.monotonic() + max(term.lease.remaining_s for term in map(work.term, work.running) if term)
+    held = (runner.checkpoints for runner in node._running().failover.runners())
+    return time.monotonic() + max(one.lease.remaining_s for one in held if isinstance(one, BrokerCheckpoints))
 
 
 async def _leader(hub: Node) -> str:
@@ -106,7 +108,7 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
         hub = stack.enter_context(mesh.node("hub"))
         hub.share(READINGS)
         hub.read(MEANS, since="first")
-        works: dict[Node, Work] = {}
+        works: dict[Node, Consumer] = {}
         for name in ("a", "b"):
             mesh.grant(
                 name,
@@ -114,9 +116,9 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
             )
             node = stack.enter_context(mesh.node(name))
             declare = (
-                node.partitioned("means", route=READINGS, partitions=partitions)
+                node.pipeline("means", partitions=partitions)
                 if partitions
-                else node.singleton("means")
+                else node.pipeline("means", failover=True)
             )
             works[node] = declare(_means).ready(WAIT_S).result()
         end = time.monotonic() + WAIT_S
@@ -124,7 +126,7 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
             time.sleep(0.05)
         _round(hub, 1.0, 1.0)
         victim = max(works, key=lambda node: len(works[node].running))
-        lease_end = _freeze(victim, works[victim], stack)
+        lease_end = _freeze(victim, stack)
         writable = None
         if cluster:
             _kill(servers[Reply(_leader(hub), hub._running().scope.loop).result()])

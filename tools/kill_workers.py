@@ -71,9 +71,9 @@ def work(mode: str, name: str, context: Path) -> None:
     """One worker process. It runs until it is killed, or its parent ends."""
     with Node.open(name, context=context, wait=STALL_S) as node:
         if mode == "work":
-            node.singleton("totals", lease=LEASE_S)(add_up)
-            keys = {ORDERS: None, PRICES: field("article")}
-            node.partitioned("articles", route=keys, partitions=5, lease=LEASE_S)(by_article)
+            node.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
+            keys: dict[Any, Any] = {ORDERS: None, PRICES: field("article")}
+            node.pipeline("articles", by=keys, partitions=5, lease=LEASE_S)(by_article)
         else:
             rules = MailboxDescriptor(8192, "mpmc_unique", retry=Retry(999, backoff=0))
             queue = node.queue("jobs", JOBS, rules, results=DONE, lease=LEASE_S)

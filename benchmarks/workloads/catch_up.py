@@ -55,11 +55,11 @@ class Reader(Member):
     async def work(self, events: int) -> None:
         """Run until so many events were read in all runs."""
 
-        @self.node.singleton("means", lease="30s", state_bytes=60 << 20)
+        @self.node.pipeline("means", failover=True, lease="30s", state_bytes=60 << 20)
         def means(graph: mf.Graph) -> None:
             graph.pipe(READINGS).window(WINDOW, aggregate=mf.mean()).into(MEANS)
 
-        await until(lambda: (term := means.term("main")) and term.counters.get("read", 0) >= events)
+        await until(lambda: means.counters.get("read", 0) >= events)
         await means.close()
 
 

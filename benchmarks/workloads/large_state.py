@@ -68,7 +68,7 @@ class Worker(Member):
     """Runs the singleton, or stands by."""
 
     async def declare(self) -> None:
-        @self.node.singleton("totals", lease=f"{LEASE_S}s", state_bytes=60 << 20)
+        @self.node.pipeline("totals", failover=True, lease=f"{LEASE_S}s", state_bytes=60 << 20)
         def totals(graph: mf.Graph) -> None:
             graph.pipe(USE).scan(sum_()).filter(value > 0).into(TOTALS)
 

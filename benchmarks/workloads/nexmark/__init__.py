@@ -103,8 +103,8 @@ class Site(Member):
 
     async def work(self, number: int, events: int) -> None:
         query = QUERIES[number]
-        work = self.node.singleton(query.name, lease="30s", state_bytes=60 << 20)(query.install)
-        await until(lambda: (term := work.term("main")) and term.counters.get("read", 0) >= events)
+        work = self.node.pipeline(query.name, failover=True, lease="30s", state_bytes=60 << 20)(query.install)
+        await until(lambda: work.counters.get("read", 0) >= events)
 
     async def results(self, number: int, count: int) -> None:
         self.seen: list[object] = []

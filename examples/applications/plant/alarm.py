@@ -17,7 +17,7 @@ def step(before: State, load: float) -> State:
     return State(load, overloaded, before.overloads + has_begun)
 
 
-@node.singleton("alarm")
+@node.pipeline("alarm", failover=True)
 def watch_the_load(graph: mf.Graph) -> None:
     graph.pipe(readings).filter(mf.key == "load").scan(step, State(0.0, False, 0)).into(states)
     graph.pipe(states).map(mf.field("overloaded")).distinct().into(alarms)

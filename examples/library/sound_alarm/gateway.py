@@ -23,5 +23,5 @@ def watch(graph: mf.Graph) -> None:
 
 def serve(name: str) -> None:
     node = mf.Node.open(name, context="hall")
-    node.singleton("noise")(watch)
+    node.pipeline("noise", failover=True)(watch)
     node.run()

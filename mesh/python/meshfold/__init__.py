@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     )
     from meshfold.core.actors import Actor, In, Network, Out, Tick, template
     from meshfold.core.actors.actor import actor
-    from meshfold.mesh import Bridge, Job, LocalMesh, Node, Work, WorkQueue, call
+    from meshfold.mesh import Bridge, Consumer, Job, LocalMesh, Node, WorkQueue, call
 
     __version__: str
 
@@ -56,6 +56,7 @@ __all__ = (
     "Action",
     "Actor",
     "Bridge",
+    "Consumer",
     "Event",
     "FlowPolicy",
     "Graph",
@@ -77,7 +78,6 @@ __all__ = (
     "Schema",
     "Stream",
     "Tick",
-    "Work",
     "WorkQueue",
     "WriteBinding",
     "actor",
@@ -95,7 +95,7 @@ __all__ = (
 )
 
 _OF_ACTORS = ("Actor", "In", "Network", "Out", "Tick", "actor", "template")
-_OF_MESH = ("Bridge", "Job", "LocalMesh", "Node", "Work", "WorkQueue", "call")
+_OF_MESH = ("Bridge", "Job", "LocalMesh", "Node", "Consumer", "WorkQueue", "call")
 
 
 def _load(name: str) -> object:

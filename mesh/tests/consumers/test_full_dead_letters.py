@@ -28,13 +28,13 @@ async def test_a_full_store_stops_the_work_until_its_dead_letters_are_redriven(
 
     async def worker(node: mf.Node, stop: asyncio.Event) -> None:
         if kind == "partitions":
-            node.partitioned("sums", route=NUMBERS, by=str, partitions=2)(doubling(check))
+            node.pipeline("sums", by=str, partitions=2)(doubling(check))
         elif kind == "queue":
             async for job in node.queue("sums", NUMBERS, ONCE, results=RESULTS).consumer(prefetch=32):
                 with contextlib.suppress(mf.Rejected), job:
                     job.ack(2 * check(job.value))
         else:
-            node.singleton("sums", state_bytes=1 << 20)(doubling(check))
+            node.pipeline("sums", failover=True, state_bytes=1 << 20)(doubling(check))
 
     if kind != "singleton with long reasons":
         monkeypatch.setattr(dead_letters, "DEAD_MAX", 50)

@@ -58,14 +58,14 @@ def test_in_one_graph_whichever_input_is_ahead(order: str, size: int) -> None:
 
 
 def declare_in_partitions(node: Node, query: Query, partitions: int) -> None:
-    declare = node.partitioned(query.name, route=dict(query.keys), partitions=partitions)
+    declare = node.pipeline(query.name, by=dict(query.keys), partitions=partitions)
     if query.number != 5:
         declare(query.install)
         return
     # The leaders among all auctions need a second key: the window.
     shares: Route[Leaders] = route("plant", "nexmark", "shares", schema=query.output.schema, keep="7d")
     declare(lambda graph: query.pipeline(graph).into(shares))
-    node.singleton("leaders")(
+    node.pipeline("leaders", failover=True)(
         lambda graph: graph.pipe(shares).scan(leaders_of_both, Leaders()).into(query.output)
     )
 
@@ -75,7 +75,7 @@ def declare_all(partitions: int, node: Node) -> None:
         if partitions:
             declare_in_partitions(node, query, partitions)
         else:
-            node.singleton(query.name)(query.install)
+            node.pipeline(query.name, failover=True)(query.install)
 
 
 @pytest.mark.parametrize(

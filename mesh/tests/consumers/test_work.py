@@ -16,10 +16,10 @@ from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
 from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
 from meshfold.mesh import Node
 from meshfold.mesh.consumers.checkpoints.records import TERM_COMMITS, commits_between, next_number
+from meshfold.mesh.consumers.consumer import Consumer
 from meshfold.mesh.consumers.failover import candidacy
 from meshfold.mesh.consumers.failover.journal import CHANGES_MAX
-from meshfold.mesh.consumers.failover.work import Work
-from meshfold.mesh.consumers.pipelines.term import Term
+from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.elections import GROUP_LEADER, WORK_ROSTER, CandidateReport, GroupName
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING
@@ -35,7 +35,7 @@ from node_parts import parts_of
 from storing import consume_all, eventually, grant, restart_server, values
 from voting import NAMES
 from waiting import WAIT_S, until
-from working import LEASE_S, collect, worker
+from working import LEASE_S, checkpoints_of, collect, runner_of, worker
 
 NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), keep="7d")
 TOTALS = route("line", "out", "totals", schema=Schema.int(), keep="7d")
@@ -53,19 +53,20 @@ async def test_outputs_of_the_last_commit_arrive_once(
 ) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(NUMBERS)
-        first = await a.singleton("line/totals", lease=LEASE_S)(add_up).ready(WAIT_S)
-        second = await b.singleton("line/totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+        first = await a.pipeline("line/totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
+        second = await b.pipeline("line/totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
         assert (first.running, second.running) == (("main",), ())
-        term = first.term("main")
+        runner = runner_of(first)
+        token = checkpoints_of(first).lease.token
         stuck = asyncio.Event()
 
         async def hang(outputs: Any) -> None:
             if outputs:
-                await vars(Term)["_publish"](term, outputs if sent else [])
+                await vars(GraphRunner)["_send"](runner, outputs if sent else [])
                 stuck.set()
                 await asyncio.Event().wait()
 
-        monkeypatch.setattr(term, "_publish", hang)
+        monkeypatch.setattr(runner, "_send", hang)
         totals = collect(hub, TOTALS)
         cause = hub.graph.publish(NUMBERS, 1)
         await until(stuck.is_set)
@@ -75,7 +76,7 @@ async def test_outputs_of_the_last_commit_arrive_once(
         assert [(one.seq, one.value) for one in totals] == [(1, 1), (2, 3)]
         assert len({(one.producer, one.incarnation) for one in totals}) == 1
         assert totals[0].parents == [cause.id]
-        assert term is not None and totals[0].guards == [f"fence {term.lease.token}"] != totals[1].guards
+        assert totals[0].guards == [f"fence {token}"] != totals[1].guards
 
 
 async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
@@ -84,14 +85,12 @@ async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
     monkeypatch.setattr(Lease, "_lose", lambda self: None)
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(NUMBERS)
-        first = a.singleton("totals", lease=LEASE_S)(
+        first = a.pipeline("totals", failover=True, lease=LEASE_S)(
             lambda graph: graph.pipe(NUMBERS).flat_map(lambda one: [-1] * 9).into(TOTALS)
         )
-        term = (await first.ready(WAIT_S)).term("main")
-        assert term is not None
-        await term.commit()
-        await parts_of(a).failover.electorate.resign(term.lease.token)
-        second = b.singleton("totals", lease=LEASE_S)(add_up)
+        await runner_of(await first.ready(WAIT_S)).commit()
+        await parts_of(a).failover.electorate.resign(checkpoints_of(first).lease.token)
+        second = b.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
         totals = collect(hub, TOTALS)
         await until(lambda: second.running)
         hub.graph.publish(NUMBERS, 1)
@@ -122,16 +121,16 @@ async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> No
     mesh.grant("outsider", Capability(Action.LEAD | Action.META_READ | Action.PAYLOAD_OPEN, ">"))
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("outsider") as outsider:
         with pytest.raises(GrantDenied, match="state.internal.work.totals.>"):
-            outsider.singleton("totals")(add_up)
+            outsider.pipeline("totals", failover=True)(add_up)
         with pytest.raises(GrantDenied):
             await outsider.election("work/totals/main").campaign()
-        work = await a.partitioned("totals", route=NUMBERS, partitions=1)(add_up).ready(WAIT_S)
+        work = await a.pipeline("totals", partitions=1)(add_up).ready(WAIT_S)
         hub.share(NUMBERS)
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: work.tasks()[0].counters.get("no_key") == 1)
         await work.close()
         with pytest.raises(WiringError, match="spread over 1 partitions"):
-            await a.partitioned("totals", route=NUMBERS, partitions=2)(add_up).ready(WAIT_S)
+            await a.pipeline("totals", partitions=2)(add_up).ready(WAIT_S)
 
 
 @pytest.mark.slow
@@ -168,7 +167,7 @@ async def test_a_backlog_larger_than_an_inbox_loses_nothing(mesh: LocalMesh) -> 
         shared = hub.share(blobs)
         hub.graph.publish_many(blobs, [bytes(10_000 + at) for at in range(2000)])
         await shared.reached("durable", timeout=WAIT_S)
-        declare = a.partitioned("sizes", route=blobs, by=lambda blob: 1, partitions=2, state_bytes=2 << 20)
+        declare = a.pipeline("sizes", by=lambda blob: 1, partitions=2, state_bytes=2 << 20)
         await declare(lambda graph: graph.pipe(blobs).map(len).into(TOTALS)).ready(WAIT_S)
         sizes = collect(hub, TOTALS)
         await until(lambda: sizes and sizes[-1].value == 11_999)
@@ -179,7 +178,7 @@ async def test_a_backlog_larger_than_an_inbox_loses_nothing(mesh: LocalMesh) -> 
 async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(NUMBERS)
-        works = [await node.singleton("totals")(add_up).ready(WAIT_S) for node in (a, b)]
+        works = [await node.pipeline("totals", failover=True)(add_up).ready(WAIT_S) for node in (a, b)]
         totals = collect(hub, TOTALS)
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: totals and all(work.tasks()[0].counters.get("read") for work in works))
@@ -207,7 +206,7 @@ async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_si
         totals = collect(hub, TOTALS)
         for number, name in enumerate(("outdated", "newest"), 1):
             async with worker(mesh, name) as node:
-                work = await node.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+                work = await node.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
                 await eventually(partial(is_trimmed, work))
                 hub.graph.publish(NUMBERS, number)
                 await eventually(lambda: len(totals) == hub.graph.flow.published(NUMBERS))
@@ -217,7 +216,7 @@ async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_si
         )
         restart_server(mesh)
         async with worker(mesh, returns) as node:
-            work = node.singleton("totals", lease=LEASE_S)(add_up)
+            work = node.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
             hub.graph.publish(NUMBERS, 3)
             await eventually(lambda: totals[-1].value == 6 and work.tasks()[0].counters.get("read") == 3)
             lost = "lost_commits" in work.tasks()[0].counters
@@ -226,9 +225,8 @@ async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_si
         )
 
 
-def is_trimmed(work: Work) -> bool:
-    term = work.term("main")
-    return term is not None and bool(vars(vars(term)["_trimmer"])["_trimmed_seq"])
+def is_trimmed(work: Consumer) -> bool:
+    return bool(work.running and vars(vars(checkpoints_of(work))["_trimmer"])["_trimmed_seq"])
 
 
 @pytest.mark.slow
@@ -236,18 +234,18 @@ def is_trimmed(work: Work) -> bool:
 async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("operator") as operator:
         hub.share(NUMBERS)
-        first = await a.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+        first = await a.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
         totals = collect(hub, TOTALS)
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: totals)
-        trimmer = vars(vars(first.term("main"))["_trimmer"])
+        trimmer = vars(vars(checkpoints_of(first))["_trimmer"])
         await until(lambda: trimmer["_trimmed_seq"])
         before = trimmer["_trimmed_seq"]
         await parts_of(operator).voter_client.ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
         await until(lambda: trimmer["_trimmed_seq"] > before)
         await first.close()
         async with worker(mesh, "b") as b:
-            await b.singleton("totals")(add_up).ready(WAIT_S)
+            await b.pipeline("totals", failover=True)(add_up).ready(WAIT_S)
             hub.graph.publish(NUMBERS, 2)
             await until(lambda: len(totals) >= 2)
         assert [one.value for one in totals] == [1, 3]
@@ -259,7 +257,7 @@ async def test_an_input_that_keeps_only_its_latest_values_is_refused(mesh: Local
         hub.graph.publish(NUMBERS, 1)
         await shared.reached("durable", timeout=WAIT_S)
         with pytest.raises(WiringError, match="needs every event"):
-            await a.singleton("totals")(add_up).ready(WAIT_S)
+            await a.pipeline("totals", failover=True)(add_up).ready(WAIT_S)
 
 
 @pytest.mark.parametrize("queued", [False, True])
@@ -274,7 +272,7 @@ async def test_a_trace_continues_through_work(
         if queued:
             (await a.queue("totals", NUMBERS, results=TOTALS, lease=LEASE_S).consumer().areceive()).ack(1)
         else:
-            a.singleton("totals", lease=LEASE_S)(add_up)
+            a.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
         await until(lambda: totals)
         spans = [span for node in (hub, a) for span in parts_of(node).records.recorder.kept()]
         (made,) = [span for span in parts_of(a).records.recorder.kept() if span.event == totals[0].id]
@@ -290,12 +288,13 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
     monkeypatch.setattr(candidacy, "REPAIR_S", 0.1)
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(NUMBERS)
-        first, second = [await one.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)]
+        first, second = [
+            await one.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)
+        ]
         totals = collect(hub, TOTALS)
-        term = first.term("main")
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: totals and second.tasks()[0].counters.get("read"))
-        journal = vars(term)["_journal"]
+        journal = checkpoints_of(first).journal
         assert await parts_of(a).store.routes.log.trim(vars(journal)["_route"], journal.snapshot_seq + 1)
         await first.close()
         hub.graph.publish(NUMBERS, 2)
@@ -311,7 +310,7 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
 
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(NUMBERS)
-        work = a.singleton("big", state_bytes=1 << 20)(grow)
+        work = a.pipeline("big", failover=True, state_bytes=1 << 20)(grow)
         totals = collect(hub, TOTALS)
         hub.graph.publish_many(NUMBERS, [600_000, 2_400_000])
         await until(lambda: work.state == "failed")
@@ -319,7 +318,7 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
             await work.ready()
         for more in (1, 2):
             await work.close()
-            work = a.singleton("big", lease=LEASE_S)(grow)
+            work = a.pipeline("big", failover=True, lease=LEASE_S)(grow)
             hub.graph.publish(NUMBERS, 1)
             await until(lambda count=more: len(totals) > count + 1)
         assert [one.value for one in totals] == [600_000, 3_000_000, 3_000_001, 3_000_002]
@@ -334,7 +333,7 @@ async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMe
         await asyncio.gather(*(stack.enter_async_context(one) for one in voters.values()))
         a, b = [await stack.enter_async_context(worker(three, name)) for name in ("worker-a", "worker-b")]
         works = [
-            node.partitioned("totals", route=source, by=value, partitions=3)(
+            node.pipeline("totals", by=value, partitions=3)(
                 lambda graph: graph.pipe(source).window(9, aggregate=sum, partition_by=value).into(TOTALS)
             )
             for node in (a, b)
@@ -375,17 +374,17 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
         hub.share(NUMBERS)
         totals = collect(hub, TOTALS)
         async with worker(mesh, "a") as a:
-            a.singleton("totals", lease=LEASE_S)(add_up)
+            a.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
             for count in (1, 2):
                 hub.graph.publish(NUMBERS, count)
                 await eventually(lambda: totals and totals[-1].seq == hub.graph.flow.published(NUMBERS))
-        b.singleton("totals", lease=LEASE_S)(add_up)
+        b.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
         hub.graph.publish(NUMBERS, 3)
         await eventually(lambda: len(totals) == 3)
         assert values(await consume_all(mesh, TOTALS, name="early")) == [1, 3, 6]
         restart_server(mesh)
         async with worker(mesh, "a") as a:
-            a.singleton("totals", lease=LEASE_S)(add_up)
+            a.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
             late = collect(a, TOTALS)
             await eventually(lambda: sorted(values(late)) == [1, 3, 6])
         # A reader that had them does not need their keys.
@@ -402,12 +401,12 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
 async def test_events_on_their_way_to_a_partition_survive_a_wiped_broker(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.consumers.pipelines.term.CHECK_S", 0.2)
+    monkeypatch.setattr("meshfold.mesh.consumers.failover.broker_checkpoints.CHECK_S", 0.2)
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(NUMBERS)
         with monkeypatch.context() as stuck:
             stuck.setattr("meshfold.mesh.consumers.pipelines.shuffle._Partition.has_room", lambda self: False)
-            work = a.partitioned("totals", route=NUMBERS, by=value, partitions=1, lease=LEASE_S)(add_up)
+            work = a.pipeline("totals", by=value, partitions=1, lease=LEASE_S)(add_up)
             for number in (1, 2, 3):
                 hub.graph.publish(NUMBERS, number)
                 await eventually(
@@ -429,7 +428,9 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, worker(mesh, "a") as a:
         edge.share(numbers)
         await a.read(numbers.with_options(keep=None)).ready(WAIT_S)
-        work = a.singleton("first", lease=WAIT_S)(lambda graph: graph.pipe(numbers).filter(bool).into(TOTALS))
+        work = a.pipeline("first", failover=True, lease=WAIT_S)(
+            lambda graph: graph.pipe(numbers).filter(bool).into(TOTALS)
+        )
         totals = collect(hub, TOTALS)
         tag = parts_of(edge).me.identity.tag
         # The cause of the output is then retained nowhere.
@@ -452,7 +453,7 @@ async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         hub.share(NUMBERS)
         async with worker(mesh, "a") as a:
-            await a.singleton("line/totals", lease=WAIT_S)(add_up).ready(WAIT_S)
+            await a.pipeline("line/totals", failover=True, lease=WAIT_S)(add_up).ready(WAIT_S)
             assert "line/totals" not in await problems()
         async with asyncio.timeout(2 * WAIT_S):
             while "no node is known to run line/totals/main" not in (problem := await problems()):
@@ -466,16 +467,18 @@ async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
 async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(NUMBERS)
-        work = a.singleton("copy", lease=WAIT_S)(lambda graph: graph.pipe(NUMBERS).filter(bool).into(TOTALS))
+        work = a.pipeline("copy", failover=True, lease=WAIT_S)(
+            lambda graph: graph.pipe(NUMBERS).filter(bool).into(TOTALS)
+        )
         await work.ready(WAIT_S)
-        await until(lambda: parts_of(a).failover.terms())
+        await until(lambda: parts_of(a).failover.runners())
         assert (await a.query(REPORT, AskReport(), node="a")).leads == ["work/copy/main"]
 
 
 async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(NUMBERS)
-        a.singleton("totals", lease=LEASE_S)(add_up)
+        a.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
         totals = collect(hub, TOTALS)
         hub.graph.publish_many(NUMBERS, [1, 2])
         await until(lambda: len(totals) == 2)
@@ -517,7 +520,8 @@ async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revok
         async with mesh.node("a") as a:
             hub.share(NUMBERS)
             first, second = [
-                await one.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)
+                await one.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
+                for one in (a, b)
             ]
             monkeypatch.setattr(parts_of(a).store.routes.committer.store, "write", full)
             totals = collect(hub, TOTALS)

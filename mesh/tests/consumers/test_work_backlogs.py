@@ -48,7 +48,7 @@ async def test_a_singleton_works_off_a_backlog_with_a_slow_function(
 async def test_partitions_keep_their_leases_while_all_are_slow(plant: Plant) -> None:
     await plant.store(range(400))
     build = doubling(sleeping(lambda number: 0.02))
-    await plant.workers(lambda node: node.partitioned("sums", route=NUMBERS, by=int, partitions=6)(build))
+    await plant.workers(lambda node: node.pipeline("sums", by=int, partitions=6)(build))
     await plant.mesh.until(lambda: len(plant.results) == 400, within=12)
     assert sorted(plant.results) == list(range(0, 800, 2))
 
@@ -160,7 +160,7 @@ async def test_a_partition_that_outgrows_its_state_stops_alone(plant: Plant) -> 
         graph.pipe(clicks).window(1000, aggregate=len, partition_by=field("user")).into(RESULTS)
 
     def declare(node: Any, **options: int) -> object:
-        return node.partitioned("sums", route=clicks, by=field("user"), partitions=3, **options)(build)
+        return node.pipeline("sums", by=field("user"), partitions=3, **options)(build)
 
     await plant.source.share(clicks).ready()
     await plant.workers(lambda node: declare(node, state_bytes=2**20))
@@ -187,8 +187,8 @@ async def test_commands_skip_a_backlog_and_read_it_again(plant: Plant, partition
 
     def declare(node: Any) -> object:
         if partitions:
-            return node.partitioned("sums", route=NUMBERS, by=lambda number: 0, partitions=partitions)(totals)
-        return node.singleton("sums")(totals)
+            return node.pipeline("sums", by=lambda number: 0, partitions=partitions)(totals)
+        return node.pipeline("sums", failover=True)(totals)
 
     await plant.workers(declare)
     await plant.store([1, 2])

@@ -20,7 +20,7 @@ async def test_the_windows_of_a_partition_close_by_the_events_of_another(
     simulated_mesh: SimulatedMesh, is_killed: bool
 ) -> None:
     plant = await Plant.start(simulated_mesh)
-    await plant.workers(lambda node: node.partitioned("sums", route=NUMBERS, partitions=3)(sums))
+    await plant.workers(lambda node: node.pipeline("sums", partitions=3)(sums))
     bridge = await plant.source.share(NUMBERS).ready()
     plant.source.graph.publish_many(NUMBERS, range(1, 9), times=[5] * 8, keys=list("abcdefgh"))
     await bridge.reached("durable")

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 from meshfold._native import batch_events, unpack_events
-from meshfold.consensus import Token
 from meshfold.core import (
     Event,
     Graph,
@@ -22,9 +21,11 @@ from meshfold.core import (
     value,
 )
 from meshfold.core.errors import WiringError
+from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import JournalRecord, JournalState
 from meshfold.mesh.consumers.failover.placement import place
-from meshfold.mesh.consumers.pipelines.operators_task import Build, OperatorWiring, singleton_spec
+from meshfold.mesh.consumers.options import ConsumerOptions
+from meshfold.mesh.consumers.pipelines.operators_task import Build, OperatorWiring, main_spec
 from meshfold.mesh.consumers.pipelines.shuffle import Key, partitioned_specs
 from meshfold.mesh.consumers.pipelines.task import TaskSpec
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
@@ -37,6 +38,24 @@ NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), keep="7d")
 MEANS = route("line", "out", "means", schema=Schema.float(), keep="7d")
 TOTALS = route("line", "out", "totals", schema=Schema.int(), keep="7d")
 ALARMS = route("line", "out", "alarms", schema=Schema.str(), keep="7d")
+
+
+class InMemory(Checkpoints):
+    """Only what restores a task."""
+
+    origin_name = b"test"
+    limit_bytes = 1 << 20
+    input_bytes_max: Any = None
+    wants_snapshot: Any = None
+    commit: Any = None
+    send: Any = None
+
+    def __init__(self, state: JournalState) -> None:
+        self._state = state
+
+    @property
+    def state(self) -> JournalState:
+        return self._state
 
 
 class Host:
@@ -56,12 +75,12 @@ class Host:
 
     def take_over(self) -> None:
         head = TaskHead.of(self.spec, self.parts, self.clock.now()[0])
-        self.graph = TaskGraph(self.spec, head, self.parts, self.clock, lambda task: {})
+        self.graph = TaskGraph(self.spec, head, InMemory(self.journal), self.clock, lambda task: {})
 
     def commit(self, after_s: float = 0.0) -> None:
         self.clock.advance(after_s)
         self.graph.advance()
-        parts, outputs = self.graph.capture(b"", Token("work", 1), whole=False)
+        parts, outputs = self.graph.capture(b"", whole=False)
         assert self.journal.apply(self.journal.change(1, self.journal.number + 1, parts, outputs))
         self.graph.task.committed(outputs)
         origin = self.graph.origin
@@ -76,7 +95,7 @@ class Host:
 
 
 def singleton(build: Build) -> TaskSpec:
-    return singleton_spec("test", OperatorWiring.of("test", build, None), 1 << 20)
+    return main_spec(ConsumerOptions.of("test", state_bytes=1 << 20), OperatorWiring.of("test", build, None))
 
 
 def test_a_record_after_a_later_claim_does_not_count() -> None:
@@ -166,7 +185,11 @@ def test_a_key_has_the_same_partition_however_it_is_computed() -> None:
     ways: list[Key] = [None, value, int, str]
     inboxes = set()
     for by in ways:
-        host = Host(partitioned_specs("test", wiring, {NUMBERS: by}, 4, 1 << 20)[0])
+        host = Host(
+            partitioned_specs(
+                ConsumerOptions.of("test", partitions=4, state_bytes=1 << 20), wiring, {NUMBERS: by}
+            )[0]
+        )
         host.graph.task.take(NUMBERS, events)
         host.commit()
         inboxes.add(tuple(one.value for (one,) in host.out.values()))

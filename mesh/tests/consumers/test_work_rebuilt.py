@@ -33,7 +33,7 @@ async def work_on(mesh: LocalMesh, name: str, number: int) -> tuple[list[int], l
     mesh.grant(name, Capability(Action.REPLAY_READ, ">"))
     async with mesh.node("hub"), worker(mesh, name) as node, mesh.node("panel") as panel:
         node.share(NUMBERS)
-        await node.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+        await node.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
         rules = MailboxDescriptor(4, "mpmc_unique", lease=600.0)
         async with node.queue("squares", NUMBERS, rules, results=SQUARES, lease=LEASE_S).consumer() as jobs:
             node.graph.publish(NUMBERS, number)

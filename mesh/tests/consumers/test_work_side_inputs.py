@@ -39,7 +39,7 @@ def version(*, with_prices: bool, partitions: int = 1) -> Declare:
             graph.pipe(NUMBERS).lookup_join(PRICES, lambda _, price: price or 0, missing="none").into(BILLS)
             graph.pipe(PRICES).map(checked).into(SEEN_PRICES)
 
-    return lambda node: node.partitioned("sums", route=NUMBERS, by=int, partitions=partitions)(build)
+    return lambda node: node.pipeline("sums", by={NUMBERS: int}, partitions=partitions)(build)
 
 
 async def fill_inbox(plant: Plant) -> None:
@@ -136,7 +136,7 @@ def watching(prices: Route[int]) -> Declare:
         doubling(slowly)(graph)
         graph.pipe(prices).map(int).into(SEEN_PRICES)
 
-    return lambda node: node.partitioned("sums", route=NUMBERS, by=int, partitions=1)(build)
+    return lambda node: node.pipeline("sums", by={NUMBERS: int}, partitions=1)(build)
 
 
 async def deploy_with_backlog(plant: Plant, declare: Declare) -> None:

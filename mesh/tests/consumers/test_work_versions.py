@@ -65,12 +65,12 @@ async def test_a_changed_stage_is_refused_unless_it_starts_afresh(plant: Plant, 
     await plant.mesh.advance(3)
     problems = " ".join((await plant.mesh.status()).problems)
     assert plant.results == [1, 3]
-    assert "afresh=True" in problems
+    assert "reset_state=True" in problems
     assert f"{NUMBERS.text} -> {RESULTS.text}" in problems
     assert "purge" not in problems
-    await plant.deploy(program(stages, afresh=True))
+    await plant.deploy(program(stages, reset_state=True))
     await plant.has([1, 3, 10])
-    await plant.deploy(program(stages, afresh=True))
+    await plant.deploy(program(stages, reset_state=True))
     await plant.is_well()
 
 
@@ -92,7 +92,7 @@ async def test_an_added_operator_keeps_its_state_and_its_numbers_over_a_rollback
 async def test_a_new_input_starts_at_its_first_event(plant: Plant, partitions: int) -> None:
     def declare(build: Callable[[Graph], object]) -> Callable[[Any], object]:
         if partitions:
-            return lambda node: node.partitioned("sums", route=NUMBERS, by=int, partitions=partitions)(build)
+            return lambda node: node.pipeline("sums", by={NUMBERS: int}, partitions=partitions)(build)
         return singleton(build)
 
     def with_prices(graph: Graph) -> None:
@@ -114,7 +114,7 @@ def by_key(by: Any, **options: Any) -> Callable[[Any], object]:
     def build(graph: Graph) -> None:
         graph.pipe(NUMBERS).window(9, aggregate=len, partition_by=value).into(RESULTS)
 
-    return lambda node: node.partitioned("sums", route=NUMBERS, by=by, partitions=3, **options)(build)
+    return lambda node: node.pipeline("sums", by=by, partitions=3, **options)(build)
 
 
 async def test_other_keys_are_refused_unless_all_partitions_start_afresh(plant: Plant) -> None:
@@ -129,7 +129,7 @@ async def test_other_keys_are_refused_unless_all_partitions_start_afresh(plant: 
     await plant.store(range(6))
     await plant.mesh.advance(3)
     assert "`by` gives other keys" in " ".join((await plant.mesh.status()).problems)
-    await plant.deploy(by_key(lambda number: f"A{number}", afresh=True))
+    await plant.deploy(by_key(lambda number: f"A{number}", reset_state=True))
     await plant.has([1] * 6 + [2] * 6 + [1] * 6)
 
 
@@ -137,9 +137,7 @@ def counting(partitions: int, **options: Any) -> Callable[[Any], object]:
     def build(graph: Graph) -> None:
         graph.pipe(NUMBERS).window(9, aggregate=len, partition_by=value).into(RESULTS)
 
-    return lambda node: node.partitioned("sums", route=NUMBERS, by=int, partitions=partitions, **options)(
-        build
-    )
+    return lambda node: node.pipeline("sums", by=int, partitions=partitions, **options)(build)
 
 
 async def test_the_number_of_partitions_changes_only_afresh(plant: Plant) -> None:
@@ -153,7 +151,7 @@ async def test_the_number_of_partitions_changes_only_afresh(plant: Plant) -> Non
     assert "spread over 2 partitions, not 3" in " ".join((await plant.mesh.status()).problems)
     await plant.deploy(counting(2))
     await plant.has([1] * 6 + [2] * 6)
-    await plant.deploy(counting(3, afresh=True))
+    await plant.deploy(counting(3, reset_state=True))
     await plant.store(range(6))
     await plant.has([1] * 6 + [2] * 6 + [1] * 6)
     await plant.deploy(counting(3))
@@ -171,16 +169,16 @@ async def test_no_event_is_lost_or_overtaken_when_the_partitions_change(
         return number
 
     def version(partitions: int, **options: Any) -> Callable[[Any], object]:
-        return lambda node: node.partitioned(
-            "sums", route=NUMBERS, by=lambda number: number % 5, partitions=partitions, **options
+        return lambda node: node.pipeline(
+            "sums", by=lambda number: number % 5, partitions=partitions, **options
         )(doubling(slowly))
 
     await plant.workers(version(before), version(before))
     await plant.store(range(60))
     await plant.mesh.until(lambda: plant.results)
-    await plant.deploy(version(after, afresh=True), "w1")
+    await plant.deploy(version(after, reset_state=True), "w1")
     await plant.mesh.advance(1)
-    await plant.deploy(version(after, afresh=True), "w2")
+    await plant.deploy(version(after, reset_state=True), "w2")
     assert len(plant.results) < 60
     await plant.store(range(60, 70))
     await plant.mesh.until(lambda: len(plant.results) >= 70, within=60)
@@ -191,7 +189,7 @@ async def test_no_event_is_lost_or_overtaken_when_the_partitions_change(
 
 async def test_old_and_new_versions_of_partitions_run_side_by_side(plant: Plant) -> None:
     def version(build: Callable[[Graph], object]) -> Callable[[Any], object]:
-        return lambda node: node.partitioned("sums", route=NUMBERS, by=int, partitions=3)(build)
+        return lambda node: node.pipeline("sums", by={NUMBERS: int}, partitions=3)(build)
 
     def with_prices(graph: Graph) -> None:
         doubling()(graph)

@@ -289,11 +289,11 @@ def windows(schema: Schema[Any]) -> Any:
 
 
 def run_as_singleton(node: Node, schema: Schema[Any]) -> Any:
-    return node.singleton("last", keep_bytes=2**20)(windows(schema))
+    return node.pipeline("last", failover=True)(windows(schema))
 
 
 def run_in_partitions(node: Node, schema: Schema[Any]) -> Any:
-    return node.partitioned("last", route=orders(schema), partitions=2, keep_bytes=2**20)(windows(schema))
+    return node.pipeline("last", partitions=2)(windows(schema))
 
 
 def run_in_the_node(node: Node, schema: Schema[Any]) -> Any:
@@ -360,7 +360,7 @@ async def test_events_between_partitions_are_converted(
         await let_all_own(simulated_mesh, "shop")
         node = await simulated_mesh.start(name)
         await allow_work(simulated_mesh, name)
-        node.partitioned("last", route=orders(schema), partitions=4, keep_bytes=2**20)(build)
+        node.pipeline("last", partitions=4)(build)
         return node
 
     shop, billing = await simulated_mesh.start("shop", "billing")

@@ -149,7 +149,7 @@ async def test_declarations_start_when_the_node_is_entered(mesh: mf.LocalMesh) -
     shared = office.share(mf.route("office/desk/lamp", bool))
     results = office.stream(doubled)
 
-    @office.singleton("double")
+    @office.pipeline("double", failover=True)
     def double(graph: mf.Graph) -> None:
         graph.pipe(TOTALS).map(lambda total: 2 * total).into(doubled)
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from meshfold.core import Graph, Route, Schema, route
 from meshfold.core.errors import WiringError
-from meshfold.mesh import Bridge, Node, Work
+from meshfold.mesh import Bridge, Consumer, Node
 from meshfold.mesh.node.cancel_scope import CancelScope
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.report import REPORT, AskReport
@@ -123,7 +123,7 @@ def is_logged(bug: Bug, caplog: pytest.LogCaptureFixture) -> bool:
 
 async def break_each_task(
     open_node: Callable[[], Node],
-    app: Callable[[Node], Awaitable[list[Bridge | Work]]],
+    app: Callable[[Node], Awaitable[list[Bridge | Consumer]]],
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> str:
@@ -164,7 +164,7 @@ async def break_each_task(
     return "\n".join(broken)
 
 
-async def no_app(node: Node) -> list[Bridge | Work]:
+async def no_app(node: Node) -> list[Bridge | Consumer]:
     return []
 
 
@@ -190,15 +190,15 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
     def numbers(owner: str, name: str) -> Route[int]:
         return route(owner, "numbers", name, schema=Schema.int())
 
-    def work_on(node: Node) -> Work:
+    def work_on(node: Node) -> Consumer:
         number = next(NUMBERS)
 
         def copy(graph: Graph) -> None:
             graph.pipe(stored[0]).map(abs).into(numbers("line", f"out{number}"))
 
-        return node.singleton(f"line/work{number}", lease=LEASE_S, keep_bytes=MIB, state_bytes=MIB)(copy)
+        return node.pipeline(f"line/work{number}", failover=True, lease=LEASE_S, state_bytes=MIB)(copy)
 
-    async def app(node: Node) -> list[Bridge | Work]:
+    async def app(node: Node) -> list[Bridge | Consumer]:
         # The graph keeps it, or it would detach.
         vars(node.graph)["unread"] = node.graph.stream(live, capacity=8, overflow="block")
         queue = node.queue(f"line/work{next(NUMBERS)}", stored[0], lease=LEASE_S)
@@ -212,7 +212,7 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
             parts_of(node).read_in_cut(stored[0], "reader"),
             *(parts_of(node).read(read, ReadOptions("at_least_once", "reader", None)) for read in stored[1:]),
         ]
-        parts: list[Bridge | Work] = [*bridges, *works]
+        parts: list[Bridge | Consumer] = [*bridges, *works]
         for part in parts:
             await part.ready(WAIT_S)
         node.queue("line/jobs", stored[1], host=False).consumer()

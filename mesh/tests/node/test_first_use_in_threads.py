@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from meshfold.mesh.consumers.queues.queues import Queues
-from meshfold.mesh.consumers.works import Works
+from meshfold.mesh.consumers.registry import ConsumerRegistry
 from meshfold.mesh.store.routes import DurableRoutes
 from meshfold.testing import SimulatedMesh
 from node_parts import parts_of
@@ -17,7 +17,7 @@ from node_parts import parts_of
 
 @pytest.mark.parametrize(
     ("path", "kind"),
-    [("store.routes", DurableRoutes), ("failover.works", Works), ("failover.queues", Queues)],
+    [("store.routes", DurableRoutes), ("failover.consumers", ConsumerRegistry), ("failover.queues", Queues)],
 )
 async def test_a_part_is_made_once(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, path: str, kind: Any

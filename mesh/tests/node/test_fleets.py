@@ -154,9 +154,9 @@ async def test_work_that_fails_over_reads_a_fleet(
 ) -> None:
     def declare(node: mf.Node) -> None:
         if partitions is None:
-            node.singleton("totals")(add_up)
+            node.pipeline("totals", failover=True)(add_up)
         else:
-            node.partitioned("totals", route=STORED, partitions=partitions)(add_up)
+            node.pipeline("totals", partitions=partitions)(add_up)
 
     first, second, truck = await simulated_mesh.start("tracker-1", "tracker-2", "truck")
     declare(first)

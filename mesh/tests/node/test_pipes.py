@@ -54,7 +54,9 @@ async def test_only_keys_that_are_silent_are_reported_after_an_outage(
 ) -> None:
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
         if outage == "takeover":
-            node.singleton("silence")(lambda graph: graph.pipe(FEES).silent_for("15s").into(SILENT))
+            node.pipeline("silence", failover=True)(
+                lambda graph: graph.pipe(FEES).silent_for("15s").into(SILENT)
+            )
         else:
             node.pipe(FEES).silent_for("15s").into(SILENT)
 

@@ -46,7 +46,7 @@ async def test_an_open_mesh_allows_failover_without_rules(simulated_mesh: Simula
     copies: list[str] = []
     shop.on(COPIES, name="count")(copies.append)
     for worker in (first, second):
-        worker.singleton("copy")(lambda graph: graph.pipe(STORED).into(COPIES))
+        worker.pipeline("copy", failover=True)(lambda graph: graph.pipe(STORED).into(COPIES))
         await mesh.advance(3)
     for count in (200, 400):
         shop.graph.publish_many(STORED, [ORDER] * 200)

@@ -96,7 +96,7 @@ async def test_each_call_is_served_by_the_nodes_that_it_names(mesh: LocalMesh) -
         for node in (hub, edge):
             # These parts are made when they are first used.
             assert parts_of(node).store.routes and parts_of(node).failover.queues
-            assert parts_of(node).failover.works
+            assert parts_of(node).failover.consumers
         at_voter = {served.call for served in parts_of(hub).responder._served.values()}
         at_member = {served.call for served in parts_of(edge).responder._served.values()}
     expected = {call for call in CALLS if call.name not in OF_LINKS}

@@ -103,7 +103,7 @@ async def test_each_verb_is_enough_for_what_it_names(simulated_mesh: SimulatedMe
         graph.pipe(reading("gw-1")).map(lambda value: value + 1).into(ALARMS, name="hot")
 
     async def controller_app(node: Node, stop: asyncio.Event) -> None:
-        node.singleton("alarm")(alarm)
+        node.pipeline("alarm", failover=True)(alarm)
         node.queue("jobs", ALARMS)
 
     gateway, _, panel = await mesh.start("gw-1", ("ctl-1", controller_app), "panel")

@@ -125,7 +125,7 @@ async def test_handlers_pipelines_work_history_and_commands_read_one_site_or_all
     doubled: list[int] = []
     panel.pipe(FUEL.at_site("south")).map(lambda litres: 2 * litres).observe(doubled.append)
 
-    @office.singleton("totals")
+    @office.pipeline("totals", failover=True)
     def add_up(graph: Graph) -> None:
         graph.pipe(FUEL.at_site("*")).scan(lambda total, litres: total + litres, 0).into(TOTALS)
 

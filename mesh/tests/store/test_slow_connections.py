@@ -93,11 +93,11 @@ def _build(got: Callable[[bytes], object]) -> Callable[[Graph], object]:
 
 
 async def singleton(node: Node, got: Callable[[bytes], object]) -> None:
-    node.singleton("sizes")(_build(got))
+    node.pipeline("sizes", failover=True)(_build(got))
 
 
 async def partitions(node: Node, got: Callable[[bytes], object]) -> None:
-    node.partitioned("sizes", route=BLOBS[0], by=lambda value: str(value[0]), partitions=2)(_build(got))
+    node.pipeline("sizes", by=lambda value: str(value[0]), partitions=2)(_build(got))
 
 
 async def queue(node: Node, got: Callable[[bytes], object]) -> None:
@@ -280,9 +280,9 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
 
     async def work(node: Node, _: object) -> None:
         if kind == "singleton":
-            node.singleton("sizes")(build)
+            node.pipeline("sizes", failover=True)(build)
         elif kind == "partitions":
-            node.partitioned("sizes", route=COUNTS, by=lambda value: str(value % 2), partitions=2)(build)
+            node.pipeline("sizes", by=lambda value: str(value % 2), partitions=2)(build)
         else:
             async for job in node.queue("sizes", COUNTS).consumer(prefetch=256):
                 keep(job.value)
@@ -339,10 +339,10 @@ async def test_a_singleton_restores_its_state_over_a_slow_connection(
         return lambda graph: graph.pipe(BLOBS[0]).map(_keep(got)).window(1000).map(len).into(SIZES)
 
     async def first(node: Node, stop: asyncio.Event) -> None:
-        node.singleton("sizes")(build(office.got.add))
+        node.pipeline("sizes", failover=True)(build(office.got.add))
 
     async def second(node: Node, got: Callable[[bytes], object]) -> None:
-        node.singleton("sizes")(build(got))
+        node.pipeline("sizes", failover=True)(build(got))
 
     await office.mesh.start(first)
     for _ in range(6):

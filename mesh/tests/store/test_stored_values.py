@@ -42,9 +42,9 @@ async def test_a_display_has_the_current_outputs_after_a_takeover_and_a_restart(
         for name, load, keys in (("a", 99, "pqrstu"), ("b", 10, "pqr")):
             async with worker(mesh, name) as node:
                 if partitioned:
-                    node.partitioned("alarm", route=LOAD, partitions=2, lease=LEASE_S)(watch_load)
+                    node.pipeline("alarm", partitions=2, lease=LEASE_S)(watch_load)
                 else:
-                    node.singleton("alarm", lease=LEASE_S)(watch_load)
+                    node.pipeline("alarm", failover=True, lease=LEASE_S)(watch_load)
                 hub.graph.publish_many(LOAD, [load] * len(keys), keys=list(keys))
                 expected.update(dict.fromkeys(keys, load > 90))
                 await eventually(lambda: board(hub, ALARM) == expected)
@@ -97,7 +97,7 @@ async def test_commands_show_an_output_without_readers_and_a_reader_without_even
 
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(LOAD)
-        await a.singleton("alarm", lease=LEASE_S)(watch_load).ready(WAIT_S)
+        await a.pipeline("alarm", failover=True, lease=LEASE_S)(watch_load).ready(WAIT_S)
         reader = await hub.read(ALARM).ready(WAIT_S)
         assert await rows("audit", "flow") == await rows("top") == [("hub", 0)]
         await reader.close()

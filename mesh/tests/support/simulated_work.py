@@ -24,7 +24,7 @@ def doubling(first: Callable[[int], int] = int) -> Callable[[Graph], object]:
 
 
 def singleton(build: Callable[[Graph], object], **options: Any) -> Declare:
-    return lambda node: node.singleton("sums", **options)(build)
+    return lambda node: node.pipeline("sums", failover=True, **options)(build)
 
 
 def _app(declare: Declare) -> App:

@@ -6,7 +6,10 @@ from typing import TypeVar
 
 from meshfold.core import Event, Route
 from meshfold.core.model.registry import Action
-from meshfold.mesh import Node
+from meshfold.mesh import Consumer, Node
+from meshfold.mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
+from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold.mesh.consumers.task_consumer import TaskConsumer
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability
 
@@ -21,6 +24,20 @@ def worker(mesh: LocalMesh, name: str) -> Node:
         name, *(Capability(Action.OWN, one) for one in ("state.internal.work.>", "read.logical.line.>"))
     )
     return mesh.node(name)
+
+
+def runner_of(consumer: Consumer) -> GraphRunner:
+    """The run of a consumer without partitions, on its node."""
+    assert isinstance(consumer, TaskConsumer)
+    runner = consumer.runner("main")
+    assert isinstance(runner, GraphRunner)
+    return runner
+
+
+def checkpoints_of(consumer: Consumer) -> BrokerCheckpoints:
+    checkpoints = runner_of(consumer).checkpoints
+    assert isinstance(checkpoints, BrokerCheckpoints)
+    return checkpoints
 
 
 def collect(node: Node, r: Route[T]) -> list[Event[T]]:

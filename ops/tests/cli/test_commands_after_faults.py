@@ -47,7 +47,7 @@ async def test_a_singleton_is_found_by_its_name_and_its_failures_outlast_a_takeo
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a, worker(mesh, "b") as b:
         shared = await edge.share(COUNTS).ready(WAIT_S)
         first, second = [
-            await node.singleton("ratio", lease=LEASE_S)(
+            await node.pipeline("ratio", failover=True, lease=LEASE_S)(
                 lambda graph: graph.pipe(COUNTS).map(lambda one: 1 / one).into(RATIO)
             ).ready(WAIT_S)
             for node in (a, b)

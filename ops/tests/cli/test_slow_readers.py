@@ -139,7 +139,7 @@ async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh
     sums = route("line", "out", "sums", schema=Schema.float(), keep="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a:
         edge.share(level)
-        work = a.singleton("sums")(
+        work = a.pipeline("sums", failover=True)(
             lambda graph: graph.pipe(level).window(width="10ns", aggregate=sum_()).into(sums)
         )
         await work.ready(WAIT_S)

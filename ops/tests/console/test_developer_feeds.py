@@ -170,7 +170,7 @@ async def test_dead_letters_of_a_queue_and_of_a_singleton_are_listed_and_redrive
     async with mesh.node("hub") as hub, console(mesh, "operator") as (client, _, _):
         await hub.publish(NUMBERS, 12, until="durable")
 
-        @hub.singleton("shares")
+        @hub.pipeline("shares", failover=True)
         def shares(graph: Graph) -> None:
             graph.pipe(NUMBERS).map(lambda number: number // divisors[0]).into(RESULTS)
 

@@ -15,9 +15,8 @@ from meshfold.consensus import Lease
 from meshfold.core import Graph, MailboxDescriptor, Retry, key
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh import Node, Work, WorkQueue
+from meshfold.mesh import Consumer, Node, WorkQueue
 
-from testing.tests.life.gateway import KEEP_BYTES
 from testing.tests.life.model.history import ALARMS, QUEUE, SUMMARIES, TOTALS, Failed, Led
 from testing.tests.life.records import (
     COUNTS,
@@ -59,20 +58,21 @@ class Worker:
         self._node = node
         self._release = world.releases[node.name]
         self._readings = READINGS[self._release.schema]
-        self._works: list[Work] = []
+        self._works: list[Consumer] = []
 
     async def run(self, stop: asyncio.Event) -> None:
         node = self._node
         parts = self._world.layout.parts
-        options: dict[str, Any] = {"lease": LEASE_S, "keep_bytes": KEEP_BYTES}
+        options: dict[str, Any] = {"lease": LEASE_S}
         loops: list[Callable[[], Awaitable[None]]] = [self._note_losses]
         if SUMMARIES in parts:
-            self._works.append(node.singleton(SUMMARIES, state_bytes=STATE_BYTES, **options)(self._summaries))
+            self._works.append(
+                node.pipeline(SUMMARIES, failover=True, state_bytes=STATE_BYTES, **options)(self._summaries)
+            )
         if TOTALS in parts:
-            declare = node.partitioned(
+            declare = node.pipeline(
                 TOTALS,
-                route=self._readings,
-                by=self._key,
+                by={self._readings: self._key},
                 partitions=PARTITIONS,
                 state_bytes=STATE_BYTES,
                 **options,

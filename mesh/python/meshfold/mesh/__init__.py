@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from meshfold.core.errors import TransportClosed as TransportClosed
     from meshfold.core.errors import TransportTimeout as TransportTimeout
     from meshfold.mesh.base.reply import Reply as Reply
-    from meshfold.mesh.consumers.failover.work import TaskStatus as TaskStatus
-    from meshfold.mesh.consumers.failover.work import Work
+    from meshfold.mesh.consumers.consumer import Consumer
+    from meshfold.mesh.consumers.consumer import TaskStatus as TaskStatus
     from meshfold.mesh.consumers.pipelines.join import MeshJoinPlan as MeshJoinPlan
     from meshfold.mesh.consumers.queues.consumer import QueueConsumer as QueueConsumer
     from meshfold.mesh.consumers.queues.delay import not_before
@@ -47,12 +47,12 @@ if TYPE_CHECKING:
 
 __all__ = (
     "Bridge",
+    "Consumer",
     "Context",
     "Job",
     "LocalMesh",
     "Node",
     "NodePlacement",
-    "Work",
     "WorkQueue",
     "call",
     "not_before",
@@ -83,8 +83,8 @@ _HOMES = {
     "Report": "meshfold.mesh.protocol.report",
     "Reply": "meshfold.mesh.base.reply",
     "Settlement": "meshfold.mesh.consumers.queues.settlements",
-    "TaskStatus": "meshfold.mesh.consumers.failover.work",
-    "Work": "meshfold.mesh.consumers.failover.work",
+    "TaskStatus": "meshfold.mesh.consumers.consumer",
+    "Consumer": "meshfold.mesh.consumers.consumer",
     "WorkQueue": "meshfold.mesh.consumers.queues.work_queue",
     "not_before": "meshfold.mesh.consumers.queues.delay",
     "WriteAnswer": "meshfold.mesh.node",

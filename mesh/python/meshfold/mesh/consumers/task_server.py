@@ -10,8 +10,9 @@ from meshfold.core.errors import MeshfoldError, NotLeader, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.consumers.dead_letters import Letter
+from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold.mesh.consumers.pipelines.packed import converted_pieces
-from meshfold.mesh.consumers.pipelines.term import Term
+from meshfold.mesh.consumers.runner import TaskRunner
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.work_names import TaskName, require_work
 from meshfold.mesh.protocol.queues import TASK as QUEUE
@@ -38,38 +39,38 @@ VALUE_CHARS_MAX: Final = 2000
 class TaskServer:
     """Checks grants, changes tasks between two steps, and answers after the commit.
 
-    :param terms: returns the terms that this node runs
+    :param runners: returns the runners that this node runs
     """
 
     def __init__(
-        self, me: ThisNode, book: GrantBook, responder: Responder, terms: Callable[[], list[Term]]
+        self, me: ThisNode, book: GrantBook, responder: Responder, runners: Callable[[], list[TaskRunner]]
     ) -> None:
         self._me = me
         self._book = book
-        self._terms = terms
+        self._runners = runners
         responder.serve(TASK_SHOW, self._show)
         responder.serve(TASK_LETTERS, self._change_letters)
         responder.serve(TASK_MOVE, self._move)
 
-    def _running(self, sender: Identity, work: str, task: str) -> Term:
+    def _running(self, sender: Identity, work: str, task: str) -> GraphRunner:
         require_work(self._book, sender, work, Action.OWN, Action.KEY_ADMIN)
         name = TaskName(work, task)
-        for term in self._terms():
-            if term.spec.name == name:
-                return term
+        for runner in self._runners():
+            if isinstance(runner, GraphRunner) and runner.spec.name == name:
+                return runner
         raise NotLeader(f"{self._me.name} does not run {name.text[:100]}", group=work, leader=None)
 
     async def _show(self, sender: Identity, asked: ShowTask) -> TaskSnapshot:
-        term = self._running(sender, asked.work, asked.task)
-        behind = term.inputs.behind(await term.inputs.stored())
-        letters = term.state.dead.newest(SHOWN_MAX, asked.event)
+        runner = self._running(sender, asked.work, asked.task)
+        behind = runner.inputs.behind(await runner.inputs.stored())
+        letters = runner.state.dead.newest(SHOWN_MAX, asked.event)
         return TaskSnapshot(
             work=asked.work,
             task=asked.task,
             node=self._me.name,
             behind=behind,
-            counters=term.counters,
-            dead=len(term.state.dead),
+            counters=runner.counters,
+            dead=len(runner.state.dead),
             dead_letters=[
                 self._shown(sender, letter, with_value=asked.event is not None) for letter in letters
             ],
@@ -87,7 +88,7 @@ class TaskServer:
         )
 
     async def _change_letters(self, sender: Identity, asked: ChangeTaskLetters) -> TaskChanged:
-        term = self._running(sender, asked.work, asked.task)
+        runner = self._running(sender, asked.work, asked.task)
         if asked.task == QUEUE:
             fix = "use `meshfold queue redrive`, `queue cancel` or `queue purge --dead`"
             raise WiringError(f"{asked.work} is a queue", fix=fix, item=asked.work)
@@ -96,50 +97,51 @@ class TaskServer:
         def is_chosen(letter: Letter) -> bool:
             return chosen is None or letter.about.job in chosen
 
-        async with term.changing():
-            head = term.state.head
+        async with runner.changing():
+            head = runner.state.head
             if head.command[0] != asked.request:
-                dead = term.state.dead
+                dead = runner.state.dead
                 if asked.action == "discard":
                     count = dead.remove(is_chosen)
                 else:
-                    count = dead.redrive(lambda letter: is_chosen(letter) and _can_be_taken(term, letter))
-                term.state.counters["discarded" if asked.action == "discard" else "redriven"] += count
+                    count = dead.redrive(lambda letter: is_chosen(letter) and _can_be_taken(runner, letter))
+                runner.state.counters["discarded" if asked.action == "discard" else "redriven"] += count
                 head.command = asked.request, count
             answer = TaskChanged(head.command[1])
         return answer
 
     async def _move(self, sender: Identity, asked: MoveTask) -> TaskChanged:
-        term = self._running(sender, asked.work, asked.task)
-        if term.spec.name.inbox in term.spec.inputs:
+        runner = self._running(sender, asked.work, asked.task)
+        if runner.spec.name.inbox in runner.spec.inputs:
             raise WiringError("a partition cannot be moved alone", fix="move the whole work", item=asked.task)
-        stored = await term.inputs.stored()
-        async with term.changing():
-            head = term.state.head
+        stored = await runner.inputs.stored()
+        async with runner.changing():
+            head = runner.state.head
             if head.command[0] != asked.request:
-                position = term.inputs.position().rewound(asked.since_ns)
+                position = runner.inputs.position().rewound(asked.since_ns)
                 skipped: int | None = 0
                 if asked.action == "skip":
                     position.since_ns = max(
                         (state.newest.time_ns + 1 for state in stored.values()), default=0
                     )
-                    skipped = term.inputs.behind(stored)
-                    term.state.counters["skipped"] += skipped or 0
+                    skipped = runner.inputs.behind(stored)
+                    runner.state.counters["skipped"] += skipped or 0
                 else:
-                    term.state.clear("all" if asked.action == "reset" else "state")
-                term.move_to(position)
+                    runner.state.clear("all" if asked.action == "reset" else "state")
+                runner.move_to(position)
                 head.command = asked.request, skipped
             answer = TaskChanged(head.command[1])
         return answer
 
 
-def _can_be_taken(term: Term, letter: Letter) -> bool:
+def _can_be_taken(runner: GraphRunner, letter: Letter) -> bool:
     event = letter.event
-    known = RouteFinder((*term.spec.inputs, *term.spec.routes)).get(event.route.address)
+    known = RouteFinder((*runner.spec.inputs, *runner.spec.routes)).get(event.route.address)
     if event.payload is None or event.route != known:
         return False
     return (
-        event.route != term.spec.name.inbox and not converted_pieces([event], letter.description)[0].unusable
+        event.route != runner.spec.name.inbox
+        and not converted_pieces([event], letter.description)[0].unusable
     )
 
 

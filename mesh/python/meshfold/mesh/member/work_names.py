@@ -48,6 +48,10 @@ class TaskName(NamedTuple):
         """The election whose leader runs the task."""
         return f"{_PREFIX}{self.text}"
 
+    def local_origin_name(self, node: bytes) -> bytes:
+        """Return the name of the producer of its outputs, if it runs without failover on the node with this tag."""
+        return f"{node.hex()}/{self.text}".encode()
+
     @property
     def journal(self) -> Route[bytes]:
         """The route with the state of the task."""

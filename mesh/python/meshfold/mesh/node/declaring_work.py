@@ -1,24 +1,26 @@
-"""The methods of `Node` that declare work which fails over: singletons, partitions, joins and queues."""
+"""The methods of `Node` that declare consumers with a state: pipelines, joins and queues."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from meshfold.consensus import LEASE_S
 from meshfold.core import Route
-from meshfold.core.durations import Duration, EventDuration, to_seconds
+from meshfold.core.durations import Duration, EventDuration
 from meshfold.mesh.node.declaring import Declares
-from meshfold.mesh.node.failover import STATE_BYTES
 
 if TYPE_CHECKING:
-    from meshfold.core import JoinInput, MailboxDescriptor
-    from meshfold.mesh.consumers.failover.work import Work
+    from meshfold.core import JoinInput, MailboxDescriptor, Retry
+    from meshfold.mesh.consumers.consumer import Consumer
+    from meshfold.mesh.consumers.options import ConsumerOptions, Since
+    from meshfold.mesh.consumers.pipelines.definitions import PartitionBy
     from meshfold.mesh.consumers.pipelines.join import MeshJoinPlan
     from meshfold.mesh.consumers.pipelines.operators_task import Build
-    from meshfold.mesh.consumers.pipelines.shuffle import Key
-    from meshfold.mesh.consumers.pipelines.task import TaskSpec
     from meshfold.mesh.consumers.queues.work_queue import WorkQueue
+    from meshfold.mesh.consumers.runner import TaskDefinition
+    from meshfold.mesh.consumers.task_consumer import TaskConsumer
 
 __all__ = ("DeclaresWork",)
 
@@ -28,88 +30,71 @@ T = TypeVar("T")
 class DeclaresWork(Declares):
     """A base of `Node`."""
 
-    def _starter(
-        self, lease_s: float, keep: Duration, keep_bytes: int | None
-    ) -> Callable[[Sequence[TaskSpec]], Work]:
-        """Return a function that declares a work with these settings."""
-        from meshfold.core import route
-        from meshfold.mesh.store.options import ShareOptions
-
-        defaults = route("work/outputs/defaults", bytes, keep=keep, keep_bytes=keep_bytes)
-        options = ShareOptions.of(defaults).in_checkpoints()
-        return lambda specs: self._declare(
-            specs[0].name.work, lambda session: session.failover.works.start(specs, lease_s, options)
+    def _start_consumer(self, options: ConsumerOptions, tasks: Sequence[TaskDefinition]) -> TaskConsumer:
+        return self._declare(
+            f"the consumer {options.name}", lambda session: session.failover.consumers.start(options, tasks)
         )
 
-    def singleton(
+    def pipeline(
         self,
         name: str,
         *,
+        retry: Retry | None = None,
+        since: Since = None,
+        failover: bool = False,
+        partitions: int | None = None,
+        by: PartitionBy = None,
         outputs: Iterable[Route[Any]] | None = None,
         lease: Duration = LEASE_S,
-        keep: Duration = "7d",
-        keep_bytes: int | None = None,
-        state_bytes: int = STATE_BYTES,
-        afresh: bool = False,
-    ) -> Callable[[Build], Work]:
-        """Decorate a function that installs operators. They run on one of the nodes that declare this name, and fail over.
+        state_bytes: int | None = None,
+        reset_state: bool = False,
+    ) -> Callable[[Build], Consumer]:
+        """Decorate a function that installs pipelines or actors. Together they are one consumer, with one checkpoint.
 
-        The function gets an empty graph: once now, and at each takeover. The routes that it reads must be durable. They are read
-        from their first stored event, in the order of the store. Position, state and outputs are committed in one write, so
-        their readers get each output once. Other effects of functions and observers may repeat.
+        The function gets an empty graph: once now, and again whenever the consumer is restored from a checkpoint. Its durable
+        inputs are read in the order of the store. Offset, state, dead letters and outputs are saved in one write, and outputs are
+        sent only after it, so readers get each output once. Other effects of functions may repeat.
 
-        :param name: `a-z 0-9 . _ / -`, short enough for one part of a route
-        :param outputs: the routes to store for other nodes. None: all that operators write, except those of the layer `internal`
-        :param lease: the time after which another node takes over from one that has failed, from 0.2 to 60
-        :param keep: how long the broker keeps outputs that have no `keep` of their own, and `keep_bytes` how many, as for `share`
-        :param state_bytes: limit for the state and the outputs of one commit, 1 to 60 MiB. The store holds up to four times as much
-        :param afresh: drop the saved state of operators that this version has changed. Otherwise the work fails here, and names them
-        :raises GrantDenied: if no role of this node `runs` the name, `publishes` the outputs and `reads` the inputs
-        :raises WiringError: if the name is invalid or in use here, or the function reads no route or installs a queue
+        :param name: `a-z 0-9 . _ / -`, about 40 characters at most. A consumer with a new name has no offset and no state
+        :param retry: how often an event is retried if a function raises, before it becomes a dead letter. None: `Retry(3)`
+        :param since: where it begins without a checkpoint: at the `first` (default) or `last` stored event, at the first one with
+            at least this sequence number, or at what was stored from this time on
+        :param failover: run it on one of the nodes that declare this name, with checkpoints at the broker. Otherwise it runs on
+            this node, with checkpoints on its disk
+        :param partitions: split the keys into 1 to 64 partitions, which are spread over the declaring nodes. It implies `failover`.
+            Events with the same key reach the same partition, in order. To change the number, pass `reset_state=True`
+        :param by: the key for `partitions`: an expression, or a function of the value that returns a text or an int. None: the key
+            of the event. With several inputs, a mapping from each partitioned input to its key; every partition gets all events of
+            the other inputs
+        :param outputs: the routes to publish to the mesh. None: all that its operators write, except those of the layer `internal`
+        :param lease: with failover, the time after which another node takes over from one that has failed, from 0.2 to 60 seconds
+        :param state_bytes: with failover, the limit for one checkpoint with its outputs, 1 to 60 MiB. None: 8 MiB. The broker
+            stores up to four times as much
+        :param reset_state: drop the saved state of operators that this version has changed. Otherwise the consumer fails, and names them
+        :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs, or with failover `runs` the name
+        :raises WiringError: if an option is invalid, the name is in use on this node, or the function reads no durable route or
+            installs a queue
         :raises ConfigError: for a lease out of range
         """
-        lease = to_seconds(lease, "lease")
-        from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring, singleton_spec
-
-        start = self._starter(lease, keep, keep_bytes)
-        return lambda build: start(
-            [singleton_spec(name, OperatorWiring.of(name, build, outputs, afresh=afresh), state_bytes)]
-        )
-
-    def partitioned(
-        self,
-        name: str,
-        *,
-        route: Route[Any] | Mapping[Route[Any], Key],
-        by: Key = None,
-        partitions: int = 16,
-        outputs: Iterable[Route[Any]] | None = None,
-        lease: Duration = LEASE_S,
-        keep: Duration = "7d",
-        keep_bytes: int | None = None,
-        state_bytes: int = STATE_BYTES,
-        afresh: bool = False,
-    ) -> Callable[[Build], Work]:
-        """Like `singleton`, but with a graph for each partition of the keys. The partitions are spread over the declaring nodes.
-
-        Events with the same key reach the same partition, in order. Every partition gets all events of the other inputs.
-
-        :param route: the input to partition, or several inputs with the `by` of each
-        :param by: an expression, or a function of the value that returns a text or an int. None: the key of the event
-        :param partitions: 1 to 64. To change the number, pass `afresh=True`
-        :raises WiringError: also if the function does not read `route`
-        """
-        lease = to_seconds(lease, "lease")
+        from meshfold.mesh.consumers.options import ConsumerOptions
+        from meshfold.mesh.consumers.pipelines.definitions import pipeline_tasks
         from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring
-        from meshfold.mesh.consumers.pipelines.shuffle import partitioned_specs
 
-        start = self._starter(lease, keep, keep_bytes)
-        keys = {route: by} if isinstance(route, Route) else dict(route)
-        return lambda build: start(
-            partitioned_specs(
-                name, OperatorWiring.of(name, build, outputs, afresh=afresh), keys, partitions, state_bytes
-            )
+        options = ConsumerOptions.of(
+            name,
+            retry=retry,
+            since=since,
+            failover=failover,
+            partitions=partitions,
+            lease=lease,
+            state_bytes=state_bytes,
         )
+
+        def declare(build: Build) -> Consumer:
+            wiring = OperatorWiring.of(name, build, outputs, afresh=reset_state)
+            return self._start_consumer(options, pipeline_tasks(options, wiring, by))
+
+        return declare
 
     def plan_join(
         self,
@@ -119,21 +104,24 @@ class DeclaresWork(Declares):
         *,
         within: EventDuration | None = None,
         partitions: int = 16,
+        retry: Retry | None = None,
+        since: Since = None,
         lease: Duration = LEASE_S,
-        keep: Duration = "7d",
-        keep_bytes: int | None = None,
-        state_bytes: int = STATE_BYTES,
-        afresh: bool = False,
+        state_bytes: int | None = None,
+        reset_state: bool = False,
     ) -> MeshJoinPlan:
-        """Choose how to join two durable routes, like `graph.shapes.plan_join`. The plan runs as `partitioned` work.
+        """Choose how to join two durable routes, like `graph.shapes.plan_join`. The plan runs as a `pipeline` with partitions.
 
-        :raises WiringError: if no kind of join is correct for the inputs
+        :raises WiringError: if an option is invalid, or no kind of join is correct for the inputs
         """
-        lease = to_seconds(lease, "lease")
+        from meshfold.mesh.consumers.options import ConsumerOptions
         from meshfold.mesh.consumers.pipelines.join import MeshJoinPlan
 
-        start = self._starter(lease, keep, keep_bytes)
-        return MeshJoinPlan(name, left, right, within, partitions, state_bytes, start, afresh=afresh)
+        options = ConsumerOptions.of(
+            name, retry=retry, since=since, partitions=partitions, lease=lease, state_bytes=state_bytes
+        )
+        start = partial(self._start_consumer, options)
+        return MeshJoinPlan(options, left, right, within, start, afresh=reset_state)
 
     def queue(
         self,
@@ -146,12 +134,10 @@ class DeclaresWork(Declares):
         groups: Iterable[str] | None = None,
         host: bool = True,
         lease: Duration = LEASE_S,
-        keep: Duration = "7d",
-        keep_bytes: int | None = None,
     ) -> WorkQueue[T]:
         """Declare a mailbox for the events of a durable route, with consumers on any node.
 
-        It runs on one node at a time like a `singleton`, which describes `name`, `lease`, `keep` and the errors. A job is
+        It runs on one node at a time like a `pipeline` with failover, which describes `name`, `lease` and the errors. A job is
         delivered until it is acknowledged or becomes a dead letter. Its result is published once.
 
         :param descriptor: None: `mpmc_unique` with a capacity of 1024. Jobs beyond the capacity wait in their route
@@ -162,9 +148,10 @@ class DeclaresWork(Declares):
         :param host: whether the queue may run on this node. False needs only the grants of `WorkQueue.consumer`
         :raises SchemaMismatch: if `poison` has another schema than `jobs`
         """
-        lease = to_seconds(lease, "lease")
+        from meshfold.mesh.consumers.options import ConsumerOptions
         from meshfold.mesh.consumers.queues.settings import QueueSettings
 
         settings = QueueSettings.of(name, jobs, descriptor, results, poison, groups)
-        start = self._starter(lease, keep, keep_bytes) if host else None
+        options = ConsumerOptions.of(name, failover=True, lease=lease)
+        start = partial(self._start_consumer, options) if host else None
         return self._declare(name, lambda session: session.failover.queues.declare(settings, start))

@@ -21,16 +21,13 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.security import Identity, Keyring
 
 if TYPE_CHECKING:
-    from meshfold.mesh.consumers.pipelines.term import Term
     from meshfold.mesh.consumers.queues.queues import Queues
+    from meshfold.mesh.consumers.registry import ConsumerRegistry
+    from meshfold.mesh.consumers.runner import TaskRunner
     from meshfold.mesh.consumers.task_client import TaskClient
-    from meshfold.mesh.consumers.works import Works
     from meshfold.mesh.store.lazy_store import LazyStore
 
-__all__ = ("STATE_BYTES", "Failover")
-
-#: The default limit for the state of a task.
-STATE_BYTES = 8 * 1024 * 1024
+__all__ = ("Failover",)
 
 
 class Failover:
@@ -53,7 +50,7 @@ class Failover:
         self._trust = trust
         self._keyring = keyring
         self._records = records
-        self._works_scope = scope.child("failover")
+        self._consumers_scope = scope.child("failover")
         self._queues_scope = scope.child("queues")
         self._requester = requester
         self._responder = responder
@@ -62,33 +59,35 @@ class Failover:
         self.electorate = MeshElectorate(voters)
         self._discovery = discovery
         self._store = store
-        self._works: Works | None = None
+        self._consumers: ConsumerRegistry | None = None
         self._queues: Queues | None = None
         #: any thread may be the first to use one of the two
         self._creating = threading.Lock()
 
     @property
-    def works(self) -> Works:
-        """The declared work."""
-        if self._works is None:
+    def consumers(self) -> ConsumerRegistry:
+        """The declared consumers."""
+        if self._consumers is None:
             with self._creating:
-                self._works = self._works or self._create_works()
-        return self._works
+                self._consumers = self._consumers or self._create_consumers()
+        return self._consumers
 
-    def _create_works(self) -> Works:
-        from meshfold.mesh.consumers.works import Works
+    def _create_consumers(self) -> ConsumerRegistry:
+        from meshfold.mesh.consumers.registry import ConsumerRegistry
+        from meshfold.mesh.consumers.task_consumer import ConsumerHost
+        from meshfold.mesh.consumers.turns import Turns
 
-        return Works(
+        host = ConsumerHost(
             self._me,
             self._trust,
             self._keyring,
             self._records,
-            self._works_scope,
             self._store.routes,
             self._voters,
             self.electorate,
-            self._responder,
+            Turns(),
         )
+        return ConsumerRegistry(host, self._consumers_scope, self._responder)
 
     @property
     def queues(self) -> Queues:
@@ -125,20 +124,20 @@ class Failover:
 
     def declared(self) -> list[str]:
         """Return the names of the work and the queues for which this node is a candidate, or would be without a failure."""
-        return [] if self._works is None else self._works.names()
+        return [] if self._consumers is None else self._consumers.failover_names()
 
-    def terms(self) -> list[Term]:
-        """Return the terms of the tasks that this node runs."""
-        return [] if self._works is None else self._works.terms()
+    def runners(self) -> list[TaskRunner]:
+        """Return the tasks that this node runs."""
+        return [] if self._consumers is None else self._consumers.runners()
 
     def producer_ended(self, tag: bytes, incarnation: bytes, clean: bool) -> None:
         """Tell the tasks that an incarnation of a producer has ended."""
-        for term in self.terms():
-            term.inputs.producer_ended(tag, incarnation, clean=clean)
+        for runner in self.runners():
+            runner.producer_ended(tag, incarnation, clean=clean)
 
     def graphs(self) -> list[Graph]:
         """Return the node's own graph, and then those of its tasks."""
-        return [self._me.graph, *(term.graph for term in self.terms())]
+        return [self._me.graph, *(runner.graph for runner in self.runners())]
 
     def graph(self, task: str | None) -> Graph:
         """Return the graph of the task `WORK/TASK`, or with None the node's own.
@@ -147,9 +146,9 @@ class Failover:
         """
         if task is None:
             return self._me.graph
-        for term in self.terms():
-            if term.spec.name.text == task:
-                return term.graph
+        for runner in self.runners():
+            if runner.definition.name.text == task:
+                return runner.graph
         raise WiringError(
             f"{self._me.name} does not run the task {task[:100]}",
             fix="`meshfold audit flow` names the tasks and their nodes",
@@ -158,4 +157,4 @@ class Failover:
 
     def task_rows(self) -> list[TaskRow]:
         """Return a row for each task that this node runs."""
-        return [] if self._works is None else self._works.task_rows()
+        return [] if self._consumers is None else self._consumers.task_rows()

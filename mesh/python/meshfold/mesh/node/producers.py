@@ -52,7 +52,7 @@ class Producers:
 
     async def causes(self, event: str, depth: int = DEPTH_MAX) -> Cause:
         """Return the tree of causes in this mesh, beginning at this node. Raises as `LineageWalk.walk`."""
-        tasks = {term.spec.name.text: term.graph for term in self._failover.terms()}
+        tasks = {runner.definition.name.text: runner.graph for runner in self._failover.runners()}
         return await LineageWalk(self._me.graph, tasks, self._directory.name_of, self._ask_producer).walk(
             event, depth
         )

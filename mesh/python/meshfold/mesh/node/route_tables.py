@@ -131,7 +131,7 @@ class _Tables:
         self._asked = asked
         #: the ids of the schemas that the rows so far have brought along
         self._described: set[str] = set()
-        self._terms = failover.terms()
+        self._runners = failover.runners()
         self._graphs = failover.graphs()
         self._outboxes = {row.route: row for row in outboxes()} if "outboxes" in asked.sections else {}
 
@@ -169,7 +169,11 @@ class _Tables:
 
     @cached_property
     def _routes(self) -> dict[str, Route[Any]]:
-        of_tasks = (route for term in self._terms for route in (*term.spec.inputs, *term.spec.outputs))
+        of_tasks = (
+            route
+            for runner in self._runners
+            for route in (*runner.definition.inputs, *runner.definition.outputs)
+        )
         return {route.text: route for route in (*of_tasks, *self._me.graph.routes())}
 
     @cached_property
@@ -184,8 +188,8 @@ class _Tables:
     @cached_property
     def _task_directions(self) -> dict[str, Literal["read", "share"]]:
         directions: dict[str, Literal["read", "share"]] = {}
-        directions |= {route.text: "read" for term in self._terms for route in term.spec.inputs}
-        directions |= {route.text: "share" for term in self._terms for route in term.spec.outputs}
+        directions |= {route.text: "read" for runner in self._runners for route in runner.definition.inputs}
+        directions |= {route.text: "share" for runner in self._runners for route in runner.definition.outputs}
         return directions
 
     @cached_property
@@ -193,15 +197,15 @@ class _Tables:
         directory = self._directory
         return _grouped(
             (row.route, row)
-            for term in self._terms
-            for row in _with_producers(directory, term.inputs.flow(self._me.name))
+            for runner in self._runners
+            for row in _with_producers(directory, runner.flow(self._me.name))
         )
 
     @cached_property
     def _edges(self) -> dict[str, list[tuple[str | None, EdgeInfo]]]:
         """The readers inside the graphs, each with the name of its task."""
         graphs: dict[str | None, Graph] = {None: self._me.graph}
-        graphs |= {term.spec.name.text: term.graph for term in self._terms}
+        graphs |= {runner.definition.name.text: runner.graph for runner in self._runners}
         edges = ((task, edge) for task, graph in graphs.items() for edge in graph.flow.edges())
         return _grouped(
             (edge.route.text, (task, edge)) for task, edge in edges if edge.kind not in ("tap", "placeholder")

@@ -53,13 +53,6 @@ class ShareOptions:
         """Return the options for events that are stored only together with a checkpoint. Latest values never are."""
         return self if self.contract == "latest" else replace(self, contract="effectively_once")
 
-    def for_output(self, route: Route[Any]) -> ShareOptions:
-        """Return the options of a work for one of its outputs. The retention of the route replaces that of the work."""
-        if route.keep is None:
-            return self
-        size_bytes = route.keep_bytes or self.retention.size_bytes
-        return ShareOptions.of(route.with_options(keep_bytes=size_bytes)).in_checkpoints()
-
 
 def require_durable(route: Route[Any], consequence: str) -> None:
     """Return if a route is declared as durable.

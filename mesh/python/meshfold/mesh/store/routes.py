@@ -118,7 +118,7 @@ class DurableRoutes:
             if known.options not in (options, options.in_checkpoints()):
                 raise _in_use(route, "shared")
             return known
-        self._require_folder(route)
+        self.require_folder(route)
         overflow = (flow and flow.overflow) or "reject"
         if overflow not in ("block", "reject") or (flow is not None and flow.backpressure == "isolate"):
             raise WiringError(
@@ -192,7 +192,7 @@ class DurableRoutes:
         self._bridges.require_apart(route, from_store=True)
         self._trust.require(Action.META_READ, route)
         if options.name is not None:
-            self._require_folder(route)
+            self.require_folder(route)
             self.require_free_name(route, options)
         bridge = self._bridges.stored[key] = self._reads[key] = (
             LatestRead(me.graph, me.clock, self._records.refusals, self._scope, self.log, route, options)
@@ -211,7 +211,7 @@ class DurableRoutes:
 
         :raises WiringError: if this process does not own the node's folder
         """
-        self._require_folder(route)
+        self.require_folder(route)
         options.check_fit(route)
         key = f"{route.address} {options.name}"
         bridge = self._bridges.stored[key] = self._handlers[key] = HandlerRead(
@@ -235,7 +235,7 @@ class DurableRoutes:
 
         :param start: None is the position that this node has saved
         """
-        self._require_folder(route)
+        self.require_folder(route)
         key = f"{route.address} {options.name}"
         bridge = self._bridges.stored[key] = self._handlers[key] = SinkRead(
             self._me, self._trust, self._records, scope, self.log, self.committer, route, options, spec
@@ -291,13 +291,17 @@ class DurableRoutes:
         await shared.reached("durable", timeout_s)
         await self.payloads.store(event, shared.options, timeout_s)
 
-    def writer(self, scope: Scope, route: Route[Any], options: ShareOptions, key: str) -> RouteWriter:
+    def writer(
+        self, scope: Scope, route: Route[Any], options: ShareOptions, key: str, *, send_early: bool = True
+    ) -> RouteWriter:
         """Return a writer for batches that do not come from the node's graph.
 
         :raises WiringError: if this process does not own the node's folder
         """
-        self._require_folder(route)
-        return RouteWriter(self._me, scope, self.log, self.committer, route, options, key)
+        self.require_folder(route)
+        return RouteWriter(
+            self._me, scope, self.log, self.committer, route, options, key, send_early=send_early
+        )
 
     def outbox_rows(self) -> list[OutboxRow]:
         """Return the counters of the open outboxes, with one row for each route."""
@@ -318,7 +322,8 @@ class DurableRoutes:
         bridge = self._merges[into.address] = create(self._scope)
         return bridge
 
-    def _require_folder(self, route: Route[Any]) -> None:
+    def require_folder(self, route: Route[Any]) -> None:
+        """:raises WiringError: if this process does not own the node's folder, which the route needs"""
         if self._me.start_record is None:
             raise WiringError(
                 f"{route.text} needs the folder of {self._me.name}, which this process does not own",

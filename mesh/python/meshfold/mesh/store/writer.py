@@ -15,6 +15,7 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.logs import get_logger
 from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.protocol.store import Declared
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.entry import EntryHeader, Sealable
@@ -54,6 +55,7 @@ class RouteWriter:
         key: str,
         *,
         in_cut: bool = False,
+        send_early: bool = True,
     ) -> None:
         self._me = me
         self._scope = scope
@@ -65,15 +67,13 @@ class RouteWriter:
         self.staged: list[Row] = []
         #: the events that were queued in this run
         self.events = 0
-        self.outbox = Outbox(committer.store, key, options.outbox_bytes, send_early=not in_cut)
-        self.sender = OutboxSender(
-            log,
-            route,
-            me.identity.tag,
-            self.outbox,
-            lambda: log.declare(route, options.contract, options.retention, options.token),
-            self._evict,
-        )
+        self.outbox = Outbox(committer.store, key, options.outbox_bytes, send_early=send_early and not in_cut)
+        self.sender = OutboxSender(log, route, me.identity.tag, self.outbox, self.declare, self._evict)
+
+    async def declare(self) -> Declared:
+        """Tell the voters that this node stores the route. Raises as `DurableLog.declare`."""
+        options = self._options
+        return await self._log.declare(self.route, options.contract, options.retention, options.token)
 
     def stage(self, events: int, writing: int = 0) -> bool:
         """Do nothing, and return True. The batches of this output are sealed before they are added."""
@@ -97,6 +97,23 @@ class RouteWriter:
         self.staged.append(self.outbox.add(frames, events, self._me.clock.now_ms()))
         self.events += events
         self._committer.wake()
+
+    @property
+    def can_seal(self) -> bool:
+        """Whether `seal` may be called. Shredding would not erase the key of a draft, so it waits for keys that are on their way."""
+        awaits_key = self.route.shreddable and self._log.policy_sync.hears_voters
+        return not self.outbox.is_full and not (awaits_key and self._log.stamp(self.route) is None)
+
+    def seal(self, batch: Sealable, header: EntryHeader, schema_id: bytes) -> Row:
+        """Add a batch to the outbox, as a draft if there is no key. The caller writes the row, and then sets `Outbox.written`."""
+        outbox = self.outbox
+        stamp = outbox.stamp = max(self._me.clock.stamp(), outbox.stamp + 1)
+        as_draft = not self._log.may_seal(self.route, stamp)
+        frames = self._log.seal(
+            self.route, batch, stamp, header, schema_id, as_draft=as_draft, link=outbox.link
+        )
+        self.events += batch.count
+        return outbox.add(frames, batch.count, stamp >> 16)
 
     async def append(self, batch: Sealable, envelope: EntryHeader, schema_id: bytes) -> None:
         """Seal and queue a batch. Return when the broker has it. If the call is cancelled or fails, it may still be sent.

@@ -10,8 +10,18 @@ import msgspec
 
 from meshfold.core.operators.state_changes import Increment
 
-__all__ = ("JournalRecord", "JournalState", "OutputBatch", "SavedParts", "commits_between", "next_number")
+__all__ = (
+    "FRAME_BYTES",
+    "JournalRecord",
+    "JournalState",
+    "OutputBatch",
+    "SavedParts",
+    "commits_between",
+    "next_number",
+)
 
+#: Bytes that a batch needs in the store beyond its events, with its share of the proofs.
+FRAME_BYTES: Final = 1024
 #: A state in named parts. An increment is appended to the part of the last commit.
 SavedParts: TypeAlias = Mapping[str, bytes | Increment]
 

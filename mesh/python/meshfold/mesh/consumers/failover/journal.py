@@ -13,6 +13,7 @@ from msgspec import structs
 from meshfold.consensus import Lease
 from meshfold.core.errors import Fenced, StoreDamaged, TooLarge
 from meshfold.mesh.consumers.checkpoints.records import (
+    FRAME_BYTES,
     JournalRecord,
     JournalState,
     OutputBatch,
@@ -22,7 +23,7 @@ from meshfold.mesh.consumers.checkpoints.records import (
 from meshfold.mesh.consumers.failover.commit_limit import CommitLimit
 from meshfold.mesh.consumers.failover.journal_reader import JournalReader
 from meshfold.mesh.consumers.failover.local_copy import LocalCopy
-from meshfold.mesh.consumers.pipelines.task import FRAME_BYTES, TaskSpec
+from meshfold.mesh.consumers.runner import TaskDefinition
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.store import DurableLog, Origin, Sections
 
@@ -43,7 +44,7 @@ STATE_PART: Final = 0.9
 EARLIER_STATE_PART: Final = 0.5
 
 
-def journal_bytes(spec: TaskSpec) -> int:
+def journal_bytes(spec: TaskDefinition) -> int:
     """The space of a journal: a snapshot, changes of up to twice its size, the next snapshot, and their frames."""
     return 4 * spec.state_bytes + CHANGES_BYTES
 
@@ -52,7 +53,7 @@ class TaskJournal:
     """Writes records, and reads each of them back."""
 
     def __init__(
-        self, log: DurableLog, reader: JournalReader, spec: TaskSpec, lease: Lease, copy: LocalCopy
+        self, log: DurableLog, reader: JournalReader, spec: TaskDefinition, lease: Lease, copy: LocalCopy
     ) -> None:
         self._log = log
         self._reader = reader
@@ -161,7 +162,7 @@ class TaskJournal:
             was_large = self.state.size_bytes >= limit * EARLIER_STATE_PART
             raise TooLarge(
                 f"the state and outputs of {self._spec.name.election} have {size} bytes, above {limit}",
-                fix="raise state_bytes; the work then continues from its last commit",
+                fix="raise state_bytes; the consumer then continues from its last commit",
                 item=self._spec.name.work,
                 size_bytes=size,
                 limit_bytes=limit,

@@ -6,8 +6,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold.mesh.consumers.checkpoints.records import JournalRecord, JournalState
-from meshfold.mesh.consumers.pipelines.task import FRAME_BYTES
+from meshfold.mesh.consumers.checkpoints.records import FRAME_BYTES, JournalRecord, JournalState
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.store import Follower
 

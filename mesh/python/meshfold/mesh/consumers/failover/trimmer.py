@@ -11,7 +11,7 @@ from typing import Final
 
 from meshfold.core.errors import StoreUnavailable
 from meshfold.mesh.consumers.failover.journal import TaskJournal
-from meshfold.mesh.consumers.pipelines.task import TaskSpec
+from meshfold.mesh.consumers.runner import TaskDefinition
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.store import DurableLog
 
@@ -24,7 +24,7 @@ TRIM_BYTES: Final = 1024 * 1024
 class Trimmer:
     """Trims after the commits of one term, while the stream has one generation."""
 
-    def __init__(self, log: DurableLog, spec: TaskSpec, journal: TaskJournal, generation: str) -> None:
+    def __init__(self, log: DurableLog, spec: TaskDefinition, journal: TaskJournal, generation: str) -> None:
         self._log = log
         self._spec = spec
         self._journal = journal

@@ -10,10 +10,12 @@ from meshfold.core import Graph, JoinInput, Route
 from meshfold.core.durations import EventDuration
 from meshfold.core.operators.expressions import Expr
 from meshfold.core.shapes.join_plan import JoinExplanation, JoinPlan
-from meshfold.mesh.consumers.failover.work import Work
+from meshfold.mesh.consumers.consumer import Consumer
+from meshfold.mesh.consumers.options import ConsumerOptions
+from meshfold.mesh.consumers.pipelines.definitions import pipeline_tasks
 from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring
-from meshfold.mesh.consumers.pipelines.shuffle import Key, partitioned_specs
-from meshfold.mesh.consumers.pipelines.task import TaskSpec
+from meshfold.mesh.consumers.pipelines.shuffle import Key
+from meshfold.mesh.consumers.runner import TaskDefinition
 
 __all__ = ("MeshJoinPlan",)
 
@@ -23,25 +25,24 @@ class MeshJoinPlan:
 
     def __init__(
         self,
-        name: str,
+        options: ConsumerOptions,
         left: JoinInput,
         right: JoinInput,
         within: EventDuration | None,
-        partitions: int,
-        state_bytes: int,
-        start: Callable[[Sequence[TaskSpec]], Work],
+        start: Callable[[Sequence[TaskDefinition]], Consumer],
         *,
         afresh: bool,
     ) -> None:
-        self.name = name
+        partitions = options.partitions or 1
+        self.name = options.name
         self.left = left
         self.right = right
         self._within = within
         self._partitions = partitions
-        self._state_bytes = state_bytes
+        self._options = options
         self._afresh = afresh
         self._start = start
-        self._work: Work | None = None
+        self._work: Consumer | None = None
         with Graph() as graph:
             local = self._local(graph)
         #: the kind of join, as of `JoinPlan`
@@ -58,16 +59,14 @@ class MeshJoinPlan:
     def _local(self, graph: Graph) -> JoinPlan:
         return graph.shapes.plan_join("join", self.left, self.right, within=self._within, partitions=1)
 
-    def install(self, combine: Callable[..., Any] | Expr | None, sink: Route[Any]) -> Work:
-        """Take part in running the join. Its results are published on `sink`. Raises as `Node.partitioned`.
+    def install(self, combine: Callable[..., Any] | Expr | None, sink: Route[Any]) -> Consumer:
+        """Take part in running the join. Its results are published on `sink`. Raises as `Node.pipeline`.
 
         :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None: the tuple of both
         """
         wiring = OperatorWiring.of(self.name, lambda graph: self._local(graph).install(combine, sink), [sink])
         wiring = replace(wiring, afresh=self._afresh, measure=_measure)
-        self._work = self._start(
-            partitioned_specs(self.name, wiring, self._keys, self._partitions, self._state_bytes)
-        )
+        self._work = self._start(pipeline_tasks(self._options, wiring, self._keys))
         return self._work
 
     def explain(self) -> JoinExplanation:

@@ -8,6 +8,7 @@ from itertools import combinations
 from typing import Any, Final
 
 from meshfold._native import (
+    StageInfo,
     known_routes,
     pack_event,
     published,
@@ -24,13 +25,14 @@ from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold.core.logs import get_logger
 from meshfold.mesh.consumers.checkpoints.records import SavedParts
 from meshfold.mesh.consumers.dead_letters import dead_bytes_within
+from meshfold.mesh.consumers.options import ConsumerOptions
 from meshfold.mesh.consumers.pipelines.packed import convert_event, described, split_described
 from meshfold.mesh.consumers.pipelines.program import SavedOperators
 from meshfold.mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.security.capability import pattern_overlap
 
-__all__ = ("Build", "OperatorWiring", "OperatorsTask", "singleton_spec")
+__all__ = ("Build", "OperatorWiring", "OperatorsTask", "main_spec")
 
 _log = get_logger("meshfold.mesh")
 
@@ -57,6 +59,8 @@ class OperatorWiring:
     timed_inputs: tuple[Route[Any], ...] = ()
     #: the ports and reports of its networks of actors. Their latest events are not saved
     inner: frozenset[Route[Any]] = frozenset()
+    #: whether a stage gives events another key
+    changes_keys: bool = False
 
     @classmethod
     def of(
@@ -84,9 +88,14 @@ class OperatorWiring:
                 )
             _check_placeholders(name, inputs, written)
             timed = tuple(r for r in inputs if wants_progress(graph, r))
-            return cls(
-                build, inputs, written, tuple(known_routes(graph)), afresh, timed_inputs=timed, inner=inner
-            )
+            changes_keys = any(_sets_key(stage) for one in graph.operators() for stage in one.stages)
+            routes = tuple(known_routes(graph))
+            return cls(build, inputs, written, routes, afresh, None, timed, inner, changes_keys)
+
+
+def _sets_key(stage: StageInfo) -> bool:
+    functions: list[str] = stage.config.get("functions", []) if stage.kind == "foreign" else []
+    return stage.kind == "key" or any(function.startswith("key ") for function in functions)
 
 
 def _is_public(route: Route[Any]) -> bool:
@@ -136,17 +145,18 @@ def _refuse_queues(name: str, graph: Graph) -> None:
             )
 
 
-def singleton_spec(name: str, wiring: OperatorWiring, state_bytes: int) -> TaskSpec:
-    """Return the only task of a singleton."""
+def main_spec(options: ConsumerOptions, wiring: OperatorWiring) -> TaskSpec:
+    """Return the only task of a pipeline without partitions."""
     return TaskSpec(
-        TaskName(name, "main"),
+        TaskName(options.name, "main"),
         lambda context: OperatorsTask(context, wiring),
         wiring.inputs,
         wiring.outputs,
         wiring.routes,
-        "a singleton",
-        state_bytes,
-        dead_bytes_within(state_bytes),
+        "a pipeline without partitions",
+        options.state_bytes,
+        dead_bytes_within(options.state_bytes),
+        start=options.reading(),
     )
 
 

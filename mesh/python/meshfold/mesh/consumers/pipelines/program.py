@@ -95,7 +95,7 @@ class SavedOperators:
             self.dropped += 1
             return
         what = f"{work} cannot continue: {why}"
-        fix = "go back to the earlier version, or declare the work with afresh=True, so that this operator begins empty"
+        fix = "go back to the earlier version, or declare the pipeline with reset_state=True, so that this operator begins empty"
         if isinstance(cause, SchemaMismatch):
             fix += "; or, if its sums and keys stay right, accept the old schema with keep_state=True"
             raise SchemaMismatch(what, fix=fix, **cause.fields) from None

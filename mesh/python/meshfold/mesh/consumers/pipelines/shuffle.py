@@ -35,15 +35,14 @@ from meshfold.core.errors import WiringError
 from meshfold.core.logs import get_logger
 from meshfold.core.model.route_finder import RouteFinder
 from meshfold.core.operators.expressions import Expr
-from meshfold.mesh.consumers.checkpoints.records import OutputBatch
+from meshfold.mesh.consumers.checkpoints.records import FRAME_BYTES, OutputBatch
 from meshfold.mesh.consumers.dead_letters import dead_bytes_within
+from meshfold.mesh.consumers.options import PARTITIONS_MAX, STATE_BYTES_MAX, ConsumerOptions
 from meshfold.mesh.consumers.pipelines.key_samples import KeySamples
 from meshfold.mesh.consumers.pipelines.operators_task import OperatorsTask, OperatorWiring
 from meshfold.mesh.consumers.pipelines.packed import converted_pieces, described, split_described
 from meshfold.mesh.consumers.pipelines.source_progress import Reached, SourceProgress, decode_reached
 from meshfold.mesh.consumers.pipelines.task import (
-    FRAME_BYTES,
-    STATE_BYTES_MAX,
     Clearing,
     Piece,
     StoredSpan,
@@ -61,7 +60,6 @@ _log = get_logger("meshfold.mesh")
 #: How the key of an event is found: by an expression, by a function of the value, or None for `event.key`.
 Key = Expr | Callable[[Any], str | int] | None
 
-PARTITIONS_MAX: Final = 64
 #: The shuffle waits while a partition is so many bytes behind. So an inbox never overflows.
 WINDOW_BYTES: Final = 2 * 1024 * 1024
 #: The same for a partition that does not run, so that one which has failed does not stop the others for a long time.
@@ -76,20 +74,19 @@ _CLEARINGS: Final[dict[str, Clearing]] = {"clear state": "state", "clear all": "
 
 
 def partitioned_specs(
-    name: str, wiring: OperatorWiring, keys: Mapping[Route[Any], Key], partitions: int, state_bytes: int
+    options: ConsumerOptions, wiring: OperatorWiring, keys: Mapping[Route[Any], Key]
 ) -> list[TaskSpec]:
     """Return the shuffle and the partitions of a work.
 
-    :raises WiringError: for a number of partitions out of range, or a key of a route that the work does not read
+    :raises WiringError: for a key of a route that the work does not read
     """
     require_plain("partitioned work", *keys.values())
-    if not 1 <= partitions <= PARTITIONS_MAX:
-        raise WiringError(
-            f"{name} cannot have {partitions} partitions", fix=f"use 1 to {PARTITIONS_MAX}", item="partitions"
-        )
+    name = options.name
+    state_bytes = options.state_bytes
+    partitions = options.partitions or 1
     if not keys or not keys.keys() <= set(wiring.inputs):
         reads = ", ".join(route.text for route in wiring.inputs)
-        raise WiringError(f"{name} must be partitioned by a route that it reads: {reads}", item="route")
+        raise WiringError(f"{name} must be partitioned by a route that it reads: {reads}", item="by")
     unread = [deque[_Sent]() for _ in range(PARTITIONS_MAX)]
     side_inputs = tuple(route for route in wiring.inputs if route not in keys)
     # A side input is copied for each partition.
@@ -108,6 +105,7 @@ def partitioned_specs(
             min(STATE_BYTES_MAX, state_bytes + copies_bytes),
             dead_bytes,
             with_idle_partition=partial(specs, declared + 1) if declared < PARTITIONS_MAX else None,
+            start=options.reading(),
         )
         make = partial(_Partition, wiring=wiring, side_inputs=side_inputs)
         return [
@@ -123,6 +121,7 @@ def partitioned_specs(
                     state_bytes,
                     dead_bytes,
                     side_inputs=side_inputs,
+                    inbox_bytes=STOPPED_WINDOW_BYTES + WINDOW_BYTES + state_bytes,
                 )
                 for task in names
             ),
@@ -216,7 +215,7 @@ class _Shuffle(Task):
         if not afresh:
             raise WiringError(
                 f"{work} cannot continue: {change}",
-                fix="go back to the earlier version, or declare the work with afresh=True, so that all partitions begin empty",
+                fix="go back to the earlier version, or declare the pipeline with reset_state=True, so that all partitions begin empty",
                 item=item,
             )
         _log.warning("%s starts afresh: %s", work, change)

@@ -16,10 +16,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-__all__ = ("SLOW_S", "STEP_S", "TRIES_MAX", "Step", "StepPlanner", "Trial")
+from meshfold.mesh.consumers.turns import STEP_S
 
-#: Seconds that a step should take, and the most events in one.
-STEP_S: Final = 0.02
+__all__ = ("SLOW_S", "TRIES_MAX", "Step", "StepPlanner", "Trial")
+
+#: The most events in one step.
 EVENTS_MAX: Final = 4096
 #: A step has at most so many times the events of the one before.
 GROWTH: Final = 4

@@ -14,7 +14,7 @@ from meshfold.mesh.consumers.pipelines.step_planner import SLOW_S, TRIES_MAX, St
 from meshfold.mesh.consumers.pipelines.task import Clearing, Piece
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold.mesh.consumers.pipelines.task_inputs import TaskInputs
-from meshfold.mesh.consumers.pipelines.turns import Turns
+from meshfold.mesh.consumers.turns import Turns
 
 __all__ = ("StepRunner",)
 

@@ -1,4 +1,4 @@
-"""What a term needs from the task that it runs."""
+"""What a `GraphRunner` needs from the task that it runs."""
 
 from __future__ import annotations
 
@@ -9,30 +9,24 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from meshfold.core import Event, Graph, Route
-from meshfold.core.errors import SchemaMismatch, WiringError
+from meshfold.core.errors import SchemaMismatch
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold.mesh.consumers.dead_letters import DeadLetters
 from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.store.options import ReadOptions
 
 __all__ = (
-    "FRAME_BYTES",
-    "STATE_BYTES_MAX",
     "Clearing",
     "Piece",
     "StoredSpan",
     "Task",
     "TaskContext",
     "TaskSpec",
-    "incomplete_input",
     "waiting_for_program",
 )
 
 #: The shortest time between two commits of a graph, in seconds. Outputs of this time share a commit.
 COMMIT_S: Final = 0.02
-#: Bytes that a batch needs in the store beyond its events, with its share of the proofs.
-FRAME_BYTES: Final = 1024
-#: A commit must fit the 64 MiB of a batch.
-STATE_BYTES_MAX: Final = 60 * 1024 * 1024
 
 #: What a task forgets when it starts afresh: the state of its operators, or its dead letters too.
 Clearing = Literal["state", "all"]
@@ -181,15 +175,10 @@ class TaskSpec:
     with_idle_partition: Callable[[], list[TaskSpec]] | None = None
     #: of a partition: the inputs of its work that have no key
     side_inputs: tuple[Route[Any], ...] = ()
-
-
-def incomplete_input(route: Route[Any]) -> WiringError:
-    """Return the error for an input that has only its latest values."""
-    return WiringError(
-        f"{route.text} is stored with latest=True, but work that fails over needs every event of its inputs",
-        fix="use a route with keep=",
-        item=route.text,
-    )
+    #: of a partition: the size of its inbox
+    inbox_bytes: int = 0
+    #: where it begins without a checkpoint; None is the first stored event
+    start: ReadOptions | None = None
 
 
 def waiting_for_program(route: str, why: str) -> SchemaMismatch:

@@ -10,11 +10,11 @@ from typing import Any, Final
 import msgspec
 
 from meshfold._native import declare, guard_batch, known_routes, published, restore
-from meshfold.consensus import Token
 from meshfold.core import Graph, Route, Schema
 from meshfold.core.errors import StoreDamaged, TooLarge, WiringError
 from meshfold.core.links.tap import Tap
 from meshfold.core.ports import Clock
+from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold.mesh.consumers.dead_letters import DeadLetters
 from meshfold.mesh.consumers.pipelines.side_inputs import SideInputs
@@ -30,6 +30,8 @@ OUTPUT_EVENTS_MAX: Final = 1 << 20
 BATCH_EVENTS_MAX: Final = 4096
 BATCH_BYTES_MAX: Final = 512 * 1024
 UNKNOWN_EVENT_BYTES: Final = 16 * 1024
+#: The room for the outputs of one step, if checkpoints have no limit.
+ROOM_BYTES: Final = 2 * 1024 * 1024
 _HEAD: Final = "head"
 _STAND_INS: Final = ("work", "removed")
 
@@ -78,9 +80,12 @@ class TaskHead(msgspec.Struct, array_like=True):
             )
         return head
 
-    def position_in(self, inputs: Sequence[Route[Any]]) -> Position:
-        """Return where to read on. With a new input that is the first stored event; those that were read are left out."""
-        position = Position.decode(self.position) if self.position else Position()
+    def position_in(self, inputs: Sequence[Route[Any]], since_ns: int | None) -> Position:
+        """Return where to read on. With a new input that is the first stored event; those that were read are left out.
+
+        :param since_ns: where a new task begins, as in `Position`
+        """
+        position = Position.decode(self.position) if self.position else Position(since_ns=since_ns)
         addresses = [route.address for route in inputs]
         if not set(addresses) <= set(self.inputs):
             position.anchor = Anchor()
@@ -113,14 +118,16 @@ class TaskGraph:
         self,
         spec: TaskSpec,
         head: TaskHead,
-        saved: Mapping[str, bytes],
+        checkpoints: Checkpoints,
         clock: Clock,
         counters_of: Callable[[str], Mapping[str, int]],
     ) -> None:
+        saved = checkpoints.state.joined()
         self.spec = spec
         self.head = head
+        self._checkpoints = checkpoints
         self._clock = _SteppedClock(clock, head.steady_ns)
-        origin = self.origin = Origin.logical(spec.name.election.encode(), head.incarnation)
+        origin = self.origin = Origin.logical(checkpoints.origin_name, head.incarnation)
         graph = Graph(
             name=spec.name.work, clock=self._clock, producer=origin.producer, incarnation=origin.incarnation
         )
@@ -189,9 +196,10 @@ class TaskGraph:
 
     def leave_room(self, state_bytes: int) -> None:
         """Note how large the state is, without increments."""
-        self.room_bytes = max(0, self.spec.state_bytes - state_bytes) // 4
+        limit_bytes = self._checkpoints.limit_bytes
+        self.room_bytes = ROOM_BYTES if limit_bytes is None else max(0, limit_bytes - state_bytes) // 4
 
-    def capture(self, position: bytes, token: Token, *, whole: bool) -> tuple[SavedParts, list[OutputBatch]]:
+    def capture(self, position: bytes, *, whole: bool) -> tuple[SavedParts, list[OutputBatch]]:
         """Return the state, and take the outputs that belong to it.
 
         :param whole: return no increments
@@ -200,7 +208,7 @@ class TaskGraph:
         """
         parts = self.task.save(whole=whole)
         head = self.head
-        outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap, token)]
+        outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap)]
         head.steady_ns = self._clock.now()[1]
         head.position = position
         head.counters = dict(self.counters)
@@ -219,7 +227,7 @@ class TaskGraph:
         is_match = any(given.addr.key_of(route.addr) is not None for given in self.spec.inputs)
         return route.addr.tokens[2:4] != _STAND_INS and not is_match
 
-    def _drain(self, route: Route[Any], tap: Tap, token: Token) -> list[OutputBatch]:
+    def _drain(self, route: Route[Any], tap: Tap) -> list[OutputBatch]:
         if tap.counters().dropped:
             raise TooLarge(
                 f"{self.spec.name.work} published more than {OUTPUT_EVENTS_MAX} events, or 128 MiB, on {route.text} at once",
@@ -227,9 +235,10 @@ class TaskGraph:
                 item=route.text,
                 because="step",
             )
+        guard = self._checkpoints.guard
         outputs: list[OutputBatch] = []
         while (batch := tap.drain(BATCH_EVENTS_MAX, BATCH_BYTES_MAX)) is not None:
-            meta = guard_batch(batch.meta, f"fence {token}")
+            meta = guard_batch(batch.meta, guard) if guard else batch.meta
             outputs.append(
                 OutputBatch(
                     route.address,

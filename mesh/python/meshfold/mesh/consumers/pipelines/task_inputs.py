@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
@@ -17,26 +17,25 @@ from msgspec import structs
 from meshfold.core import Event, Route
 from meshfold.core.errors import DecodeError, SchemaMismatch
 from meshfold.core.model.route_finder import RouteFinder
-from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.consumers.checkpoints.records import FRAME_BYTES
 from meshfold.mesh.consumers.dead_letters import Letter
 from meshfold.mesh.consumers.pipelines.packed import converted_pieces
 from meshfold.mesh.consumers.pipelines.side_reader import SideReader
 from meshfold.mesh.consumers.pipelines.task import (
-    FRAME_BYTES,
     Piece,
     StoredSpan,
-    TaskSpec,
-    incomplete_input,
     waiting_for_program,
 )
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold.mesh.consumers.runner import RunContext, incomplete_input
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.live.intake import Intake
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.protocol.store import Anchor, RouteState
-from meshfold.mesh.store import DurableLog, Follower, Position
+from meshfold.mesh.store import Follower, Position
 from meshfold.mesh.store.accounts import Accounts
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.store.seeking import Seeking
 
 __all__ = ("TaskInputs",)
 
@@ -75,20 +74,19 @@ def _name(batch: Batch, first_seq: int) -> str:
 
 
 class TaskInputs:
-    """The inputs of a task in one term.
+    """The inputs of a task in one run.
 
-    :param reject: counts a refusal, by its reason and its route
+    :param seeking: the search for its first event, if it has not begun yet
     """
 
     def __init__(
-        self,
-        spec: TaskSpec,
-        log: DurableLog,
-        follower: Follower,
-        graph: TaskGraph,
-        clock: HybridClock,
-        reject: Callable[[str, str], object],
+        self, context: RunContext, follower: Follower, graph: TaskGraph, seeking: Seeking | None
     ) -> None:
+        spec = graph.spec
+        log = context.log
+        clock = context.me.clock
+        reject = context.records.refusals.reject
+        self._seeking = seeking
         self.follower = follower
         #: the entry of the last batch that is done, and the bytes of all batches that are
         self.done_seq = 0
@@ -125,6 +123,10 @@ class TaskInputs:
         first = min(batch.first_seq + batch.seen + self._in_hand.done, batch.last_seq)
         return position.before(self._in_hand.anchor, batch.source, first, batch.last_seq)
 
+    def encoded_position(self) -> bytes:
+        """Return the position for a checkpoint. It is empty until the first event is found."""
+        return b"" if self._seeking is not None else self.position().encode()
+
     async def stored(self) -> dict[Route[Any], RouteState]:
         """Return what the voters know of the inputs that have stored events. Raises as `DurableLog.state`."""
         return {route: state for route in self._spec.inputs if (state := await self._log.state(route))}
@@ -152,10 +154,9 @@ class TaskInputs:
             await asyncio.sleep(FULL_S)
             return None
         if self._in_hand is None:
-            anchor = self.follower.position.anchor
-            batch = await self.follower.poll(join=not self._log.jetstream.uplink.is_slow)
-            if batch is None:
+            if (found := await self._poll()) is None:
                 return None
+            batch, anchor = found
             if self._reads_inbox:
                 self._count_lost_beginning(batch)
             self._graph.task.stored = StoredSpan(anchor.time_ns, batch.stored_ns)
@@ -165,6 +166,17 @@ class TaskInputs:
             for piece in in_hand.pieces:
                 self._graph.dead.remove_those_of(piece.events[self._graph.side_inputs.count_taken(piece) :])
         return await self._next_piece()
+
+    async def _poll(self) -> tuple[Batch, Anchor] | None:
+        """Return the next batch, and the entry before it."""
+        if (seeking := self._seeking) is not None:
+            if not await seeking.poll(self.follower):
+                return None
+            self._seeking = None
+            return seeking.start
+        anchor = self.follower.position.anchor
+        batch = await self.follower.poll(join=not self._log.jetstream.uplink.is_slow)
+        return None if batch is None else (batch, anchor)
 
     def _count_lost_beginning(self, batch: Batch) -> None:
         """Count what is missing before the first batch. The follower does not know that an inbox begins at number 1."""

@@ -9,13 +9,13 @@ from meshfold.consensus import Electorate
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
-from meshfold.mesh.consumers.failover.work import Work
-from meshfold.mesh.consumers.pipelines.task import TaskSpec
+from meshfold.mesh.consumers.pipelines.graph_definition import GraphDefinition
 from meshfold.mesh.consumers.queues.host_client import HostClient
 from meshfold.mesh.consumers.queues.queue_task import queue_spec
 from meshfold.mesh.consumers.queues.server import QueueServer
 from meshfold.mesh.consumers.queues.settings import QueueSettings
 from meshfold.mesh.consumers.queues.work_queue import WorkQueue
+from meshfold.mesh.consumers.task_consumer import TaskConsumer
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import TaskName
@@ -67,7 +67,7 @@ class Queues:
         )
 
     def declare(
-        self, settings: QueueSettings, start: Callable[[list[TaskSpec]], Work] | None
+        self, settings: QueueSettings, start: Callable[[list[GraphDefinition]], TaskConsumer] | None
     ) -> WorkQueue[Any]:
         """Declare a queue; see `Node.queue`.
 
@@ -76,7 +76,7 @@ class Queues:
         name = settings.name
         if name in self._queues and not self._queues[name].closed:
             raise WiringError(f"this node has declared {name} already", fix="close it first", item=name)
-        work = None if start is None else start([queue_spec(settings)])
+        work = None if start is None else start([GraphDefinition(queue_spec(settings))])
         if work is not None:
             self._server.hosted[name] = work
         self._queues[name] = WorkQueue(self._me, self._trust, self._scope, self.host_of(name), settings, work)

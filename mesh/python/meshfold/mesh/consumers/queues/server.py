@@ -10,9 +10,9 @@ from msgspec import structs
 
 from meshfold.core.errors import GrantDenied, NotLeader, SchemaMismatch
 from meshfold.core.model.registry import Action
-from meshfold.mesh.consumers.failover.work import Work
-from meshfold.mesh.consumers.pipelines.term import Term
+from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold.mesh.consumers.queues.queue_task import QueueTask
+from meshfold.mesh.consumers.task_consumer import TaskConsumer
 from meshfold.mesh.member.authorization import require_action
 from meshfold.mesh.member.work_names import require_work
 from meshfold.mesh.protocol.call import NOTHING, Nothing
@@ -63,7 +63,7 @@ class QueueServer:
         self._node_name = node_name
         self._book = book
         #: the queues for which this node is a candidate
-        self.hosted: dict[str, Work] = {}
+        self.hosted: dict[str, TaskConsumer] = {}
         responder.serve(QUEUE_LEASE, self._lease)
         responder.serve(QUEUE_SETTLE, self._settle)
         responder.serve(QUEUE_LEAVE, self._leave)
@@ -72,13 +72,13 @@ class QueueServer:
         responder.serve(QUEUE_CANCEL, self._cancel)
         responder.serve(QUEUE_PURGE, self._purge)
 
-    def _running(self, name: str) -> tuple[Term, QueueTask]:
+    def _running(self, name: str) -> tuple[GraphRunner, QueueTask]:
         work = self.hosted.get(name)
-        term = None if work is None else work.term(TASK)
-        if term is None or not isinstance(term.task, QueueTask):
+        runner = None if work is None else work.runner(TASK)
+        if not isinstance(runner, GraphRunner) or not isinstance(runner.task, QueueTask):
             raise NotLeader(f"{self._node_name} does not run {name[:60]}", group=name, leader=None)
-        term.step()
-        return term, term.task
+        runner.step()
+        return runner, runner.task
 
     def _of_consumer(self, sender: Identity, query: Query) -> Query:
         """Check a consumer's query. Its name gets that of its node in front, so that no node can act for another."""
@@ -100,7 +100,7 @@ class QueueServer:
 
     async def _lease(self, sender: Identity, asked: LeaseQuery) -> Leased:
         query = self._of_consumer(sender, asked)
-        term, task = self._running(query.queue)
+        runner, task = self._running(query.queue)
         self._require_jobs(sender, task)
         if query.results and task.settings.results is None:
             raise SchemaMismatch(
@@ -114,24 +114,24 @@ class QueueServer:
             async with asyncio.timeout(POLL_S):
                 while query.count and not leased.leases and not leased.schema:
                     await task.changed.wait()
-                    term.step()
+                    runner.step()
                     leased = task.lease(query)
         if joined or leased.leases:
-            await term.commit()
+            await runner.commit()
         return leased
 
     async def _settle(self, sender: Identity, asked: SettleQuery) -> Settled:
         query = self._of_consumer(sender, asked)
-        term, task = self._running(query.queue)
+        runner, task = self._running(query.queue)
         settled = task.settle(query)
-        await term.commit()
+        await runner.commit()
         return settled
 
     async def _leave(self, sender: Identity, asked: LeaveQuery) -> Nothing:
         query = self._of_consumer(sender, asked)
-        term, task = self._running(query.queue)
+        runner, task = self._running(query.queue)
         task.leave(query)
-        await term.commit()
+        await runner.commit()
         return NOTHING
 
     async def _show(self, sender: Identity, query: ShowQueue) -> QueueSnapshot:
@@ -152,40 +152,40 @@ class QueueServer:
 
     async def _redrive(self, sender: Identity, query: Redrive) -> Redriven:
         require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
-        term, task = self._running(query.queue)
+        runner, task = self._running(query.queue)
         count = task.redrive(
             f"{sender.name}/redrive/{query.request}", None if query.jobs is None else set(query.jobs)
         )
-        await term.commit()
+        await runner.commit()
         return Redriven(count)
 
     async def _cancel(self, sender: Identity, query: Cancel) -> Cancelled:
         require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
-        term, task = self._running(query.queue)
+        runner, task = self._running(query.queue)
         count = task.cancel(f"{sender.name}/cancel/{query.request}", query.jobs)
-        await term.commit()
+        await runner.commit()
         return Cancelled(count)
 
     async def _purge(self, sender: Identity, query: PurgeQueue) -> QueuePurged:
         require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
-        term, task = self._running(query.queue)
+        runner, task = self._running(query.queue)
         before = task.purged
         task.purge(only_dead=query.only_dead)
-        term.check_room()
-        finished = query.only_dead or await _reaches_end(term)
+        runner.check_room()
+        finished = query.only_dead or await _reaches_end(runner)
         if finished and not query.only_dead:
             task.end_purge()
         after = task.purged
-        await term.commit()
+        await runner.commit()
         return QueuePurged(before, after, finished)
 
 
-async def _reaches_end(term: Term) -> bool:
-    """Wait a moment for a term to read all stored jobs. Return whether it has."""
+async def _reaches_end(runner: GraphRunner) -> bool:
+    """Wait a moment for a runner to read all stored jobs. Return whether it has."""
     empty = 0
     for _ in range(PURGE_LOOKS):
         await asyncio.sleep(PURGE_LOOK_S)
-        empty += term.inputs.caught_up
-        if empty >= EMPTY_LOOKS and term.inputs.caught_up:
+        empty += runner.inputs.caught_up
+        if empty >= EMPTY_LOOKS and runner.inputs.caught_up:
             return True
     return False

@@ -13,10 +13,10 @@ from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.reply import Reply
-from meshfold.mesh.consumers.failover.work import Work
 from meshfold.mesh.consumers.queues.consumer import QueueConsumer
 from meshfold.mesh.consumers.queues.host_client import HostClient
 from meshfold.mesh.consumers.queues.settings import QueueSettings
+from meshfold.mesh.consumers.task_consumer import TaskConsumer
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import require_work
@@ -40,7 +40,7 @@ class WorkQueue(Generic[T]):
         scope: Scope,
         host: HostClient,
         settings: QueueSettings,
-        work: Work | None,
+        work: TaskConsumer | None,
     ) -> None:
         self._me = me
         self._trust = trust

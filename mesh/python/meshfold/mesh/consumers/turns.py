@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from meshfold.mesh.consumers.pipelines.step_planner import STEP_S
+__all__ = ("STEP_S", "Turns")
 
-__all__ = ("Turns",)
-
+#: Seconds that a step should take.
+STEP_S: Final = 0.02
 #: Seconds without steps after `STEP_S` of them. Renewing a lease takes many rounds of the event loop, so one round is too little.
 REST_S: Final = 0.001
 

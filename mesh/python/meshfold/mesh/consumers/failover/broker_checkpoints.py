@@ -1,0 +1,154 @@
+"""`BrokerCheckpoints`: the checkpoints of a task with failover, in its journal at the broker, for one run under one lease."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Final
+
+from meshfold.consensus import Lease
+from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.errors import StoreDamaged, StoreUnavailable
+from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold.mesh.consumers.checkpoints.outputs import Outputs
+from meshfold.mesh.consumers.checkpoints.records import JournalState, OutputBatch, SavedParts
+from meshfold.mesh.consumers.failover.journal import TaskJournal
+from meshfold.mesh.consumers.failover.trimmer import Trimmer
+from meshfold.mesh.consumers.runner import TaskDefinition
+from meshfold.mesh.consumers.task_consumer import ConsumerHost
+from meshfold.mesh.rpc.voter_client import TRANSIENT
+from meshfold.mesh.store import Origin
+from meshfold.mesh.store.entry import EntryHeader
+
+__all__ = ("BrokerCheckpoints",)
+
+#: Bytes of inputs after which reading waits for a checkpoint.
+READ_BYTES: Final = 256 * 1024
+#: A checkpoint takes several round trips. If these are longer than so many seconds, it has more inputs, up to the factor.
+ROUND_TRIP_S: Final = 0.02
+READ_FACTOR_MAX: Final = 16
+#: Seconds between two checks of the store and the keys.
+CHECK_S: Final = 5.0
+
+
+class BrokerCheckpoints(Checkpoints):
+    """Commits to a journal that is claimed.
+
+    :param generation: of the store, before the journal was read
+    """
+
+    is_local = False
+
+    def __init__(
+        self,
+        host: ConsumerHost,
+        task: TaskDefinition,
+        lease: Lease,
+        journal: TaskJournal,
+        outputs: Outputs,
+        generation: str,
+    ) -> None:
+        self._host = host
+        self._log = host.durable.log
+        self._task = task
+        self._outputs = outputs
+        self._trimmer = Trimmer(self._log, task, journal, generation)
+        self.lease = lease
+        self.journal = journal
+        self.generation = generation
+        self.origin_name = task.name.election.encode()
+        self.guard = f"fence {lease.token}"
+        self.limit_bytes = task.state_bytes
+        #: whether this run has ended because the broker had lost its entries
+        self.found_lost_entries = False
+
+    @property
+    def state(self) -> JournalState:
+        """The last checkpoint."""
+        return self.journal.state
+
+    @property
+    def last_sent(self) -> int:
+        """See `Checkpoints.last_sent`."""
+        return self.journal.last_sent
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the lease lasts."""
+        return self.lease.valid
+
+    @property
+    def events_max(self) -> int:
+        """See `CommitLimit`."""
+        return self.journal.limit.events
+
+    def input_bytes_max(self, committed_bytes: int) -> float:
+        """See `Checkpoints.input_bytes_max`."""
+        log = self._log
+        factor = min(max(log.downlink.window.round_trip_s / ROUND_TRIP_S, 1), READ_FACTOR_MAX)
+        if not log.jetstream.uplink.is_slow:
+            return READ_BYTES * factor
+        # Inputs may become outputs or state, and no lease is renewed while their checkpoint is in transit.
+        inputs_per_byte = committed_bytes / max(self.journal.written_bytes, 1)
+        return min(READ_BYTES * factor, log.jetstream.uplink.entry_bytes * max(inputs_per_byte, 1))
+
+    def wants_snapshot(self, parts: SavedParts | None = None) -> bool:
+        """See `Checkpoints.wants_snapshot`."""
+        if parts is None:
+            return self.journal.wants_snapshot
+        if self.journal.takes_increments(parts):
+            return False
+        self.journal.request_snapshot()
+        return True
+
+    async def commit(
+        self, parts: SavedParts, outputs: list[OutputBatch], origin: Origin, events: int
+    ) -> None:
+        """See `Checkpoints.commit`."""
+        added_bytes = self.state.added_bytes(parts) + sum(output.size_bytes for output in outputs)
+        self.journal.limit.note_events(events, added_bytes)
+        await self.journal.commit(parts, outputs)
+
+    async def send(
+        self, outputs: list[OutputBatch], origin: Origin, lost: Callable[[], list[OutputBatch]]
+    ) -> None:
+        """Return when the broker has the outputs. So only those of the last checkpoint can be missing after a takeover."""
+        token = self.lease.token.number
+        for output in outputs:
+            self.lease.check()
+            if (writer := self._outputs.writers.get(output.address)) is not None:
+                await writer.append(output, EntryHeader(token, origin), output.schema_id)
+                continue
+            inbox = next(route for route in self._task.outputs if route.address == output.address)
+            try:
+                await self._log.append(inbox, output, origin=origin, token=token)
+            except StoreDamaged:
+                # The broker has a new stream. The inbox gets all that it has lost, in order.
+                for again in (*(earlier for earlier in lost() if earlier.address == output.address), output):
+                    await self._log.append(inbox, again, origin=origin, token=token)
+
+    def consumed(self, entry_seq: int, size_bytes: int) -> None:
+        """See `Checkpoints.consumed`."""
+        self._trimmer.committed(entry_seq, size_bytes)
+
+    async def maintain(self, request_checkpoint: Callable[[], object]) -> None:
+        """Trim the journal, and return if the broker has lost data."""
+        await first_of(self._trimmer.run(), self._watch_store(request_checkpoint))
+
+    async def _watch_store(self, request_checkpoint: Callable[[], object]) -> None:
+        """Write a snapshot with the keys of this run, and when they are rotated, so that no successor needs old ones."""
+        route = self._task.name.journal
+        keys = None
+        while True:
+            before = keys
+            keys = self._host.keyring.epochs.vector(route.addr.tokens, self._host.me.clock.now_ms())
+            if before is not None and (before != keys or not self.journal.snapshot_seq):
+                self.journal.request_snapshot()
+                request_checkpoint()
+            await asyncio.sleep(CHECK_S)
+            with contextlib.suppress(*TRANSIENT, StoreUnavailable):
+                for written in (route, *self._task.outputs):
+                    self.found_lost_entries |= await self._log.last_entries.were_lost(written)
+                if self.found_lost_entries or await self._log.generation(route) != self.generation:
+                    return

@@ -1,0 +1,79 @@
+"""`LocalConsumer`: a consumer without failover. It runs on this node, and has its checkpoints on this node's disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from meshfold.core.concurrency.scope import Scope
+from meshfold.mesh.consumers.checkpoints.disk import DiskCheckpoints
+from meshfold.mesh.consumers.consumer import TaskStatus
+from meshfold.mesh.consumers.options import ConsumerOptions
+from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+from meshfold.mesh.consumers.supervisor import TaskSupervisor
+from meshfold.mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
+
+__all__ = ("LocalConsumer",)
+
+#: Seconds that a run lasts at least before it counts as recovered from an error.
+CHECK_S: Final = 0.1
+
+
+class _LocalSupervisor(TaskSupervisor):
+    def __init__(
+        self,
+        context: RunContext,
+        definition: TaskDefinition,
+        checkpoints: DiskCheckpoints,
+        started: Callable[[], object],
+    ) -> None:
+        super().__init__(context, definition, started, is_alone=True)
+        self._checkpoints = checkpoints
+        #: as of the last checkpoint, also between two runs
+        self._counters: dict[str, int] = {}
+        self._recovery: asyncio.TimerHandle | None = None
+
+    @property
+    def counters(self) -> dict[str, int]:
+        runner = self.runner
+        return dict(self._counters if runner is None else runner.counters)
+
+    async def _attempt(self) -> None:
+        await self._checkpoints.open()
+        await self._run_from(self._checkpoints)
+
+    def _run_started(self, runner: TaskRunner) -> None:
+        wait_s = max(0.0, self._problem_until - self._scope.loop.time()) + CHECK_S
+        self._recovery = self._scope.call_later(wait_s, self._clear_old_problem)
+
+    def _run_ended(self, runner: TaskRunner) -> None:
+        self._counters = runner.counters
+        if self._recovery is not None:
+            self._recovery.cancel()
+
+
+class LocalConsumer(TaskConsumer):
+    """It starts without a broker and without a voter."""
+
+    def __init__(
+        self, host: ConsumerHost, scope: Scope, options: ConsumerOptions, task: TaskDefinition
+    ) -> None:
+        super().__init__(host, scope, options, [task])
+        running = self._context.scope
+        checkpoints = DiskCheckpoints(
+            host.me, running, host.durable.committer.store, task.name, self._outboxes
+        )
+        self._supervisor = _LocalSupervisor(self._context, task, checkpoints, self._become_ready)
+        running.defer(checkpoints.close)
+        running.spawn_threadsafe("running", self._supervisor.run)
+
+    @property
+    def _supervisors(self) -> Mapping[str, TaskSupervisor]:
+        return {self._supervisor.definition.name.task: self._supervisor}
+
+    def tasks(self) -> list[TaskStatus]:
+        """See `Consumer.tasks`."""
+        supervisor = self._supervisor
+        node = None if supervisor.runner is None else self._host.me.name
+        return [TaskStatus(supervisor.definition.name.task, node, 0, supervisor.counters)]

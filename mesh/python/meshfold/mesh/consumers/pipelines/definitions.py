@@ -1,0 +1,54 @@
+"""Turns the declaration of a pipeline into its tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+from meshfold.core import Route
+from meshfold.core.errors import WiringError
+from meshfold.mesh.consumers.options import ConsumerOptions
+from meshfold.mesh.consumers.pipelines.graph_definition import GraphDefinition
+from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring, main_spec
+from meshfold.mesh.consumers.pipelines.shuffle import Key, partitioned_specs
+
+__all__ = ("PartitionBy", "pipeline_tasks")
+
+#: How events are assigned to partitions: for the only input, or for each input that is partitioned.
+PartitionBy: TypeAlias = Key | Mapping[Route[Any], Key]
+
+
+def pipeline_tasks(
+    options: ConsumerOptions, wiring: OperatorWiring, by: PartitionBy
+) -> list[GraphDefinition]:
+    """Return the tasks of a pipeline.
+
+    :raises WiringError: if `by` does not fit the inputs or the stages
+    """
+    if options.partitions is not None:
+        return [
+            GraphDefinition(spec) for spec in partitioned_specs(options, wiring, _keys(options, wiring, by))
+        ]
+    if by is not None:
+        raise WiringError(
+            f"{options.name} has no partitions", fix="pass partitions=, or remove by=", item="by"
+        )
+    return [GraphDefinition(main_spec(options, wiring))]
+
+
+def _keys(options: ConsumerOptions, wiring: OperatorWiring, by: PartitionBy) -> Mapping[Route[Any], Key]:
+    if isinstance(by, Mapping):
+        return dict(by)  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+    if len(wiring.inputs) > 1:
+        raise WiringError(
+            f"{options.name} reads several routes, so it is not clear which of them are partitioned",
+            fix="pass by={route: key} for those; every partition gets all events of the others",
+            item="by",
+        )
+    if by is None and wiring.changes_keys:
+        raise WiringError(
+            f"{options.name} uses key_by, so the events of one key would be spread over several partitions",
+            fix="pass the same key as by=",
+            item="by",
+        )
+    return {wiring.inputs[0]: by}

@@ -1,0 +1,106 @@
+"""`GraphDefinition`: restores a task in a graph from its last checkpoint, for each run."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec import structs
+
+from meshfold.core.errors import TooLarge
+from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold.mesh.consumers.pipelines.step_runner import StepRunner
+from meshfold.mesh.consumers.pipelines.task import TaskSpec
+from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
+from meshfold.mesh.consumers.pipelines.task_inputs import TaskInputs
+from meshfold.mesh.consumers.runner import RunContext, TaskDefinition
+from meshfold.mesh.store import Position
+from meshfold.mesh.store.seeking import Seeking
+
+__all__ = ("GraphDefinition",)
+
+
+class _EndedRun(NamedTuple):
+    """How the last run in this process has ended."""
+
+    #: the numbers that its last checkpoint may have
+    checkpoints: tuple[int, ...] = ()
+    #: `StepRunner.was_slow`
+    was_slow: bool = False
+    #: why the step after that checkpoint could not be committed
+    error: str = ""
+
+
+class GraphDefinition(TaskDefinition):
+    """A pipeline, a partition of one, or a queue."""
+
+    def __init__(self, spec: TaskSpec) -> None:
+        self._spec = spec
+        self.name = spec.name
+        self.inputs = spec.inputs
+        self.outputs = spec.outputs
+        self.state_bytes = spec.state_bytes
+        self.inbox_bytes = spec.inbox_bytes
+        self._last_run = _EndedRun()
+
+    def with_idle_partition(self) -> Sequence[TaskDefinition] | None:
+        """See `TaskDefinition.with_idle_partition`."""
+        extended = self._spec.with_idle_partition
+        return None if extended is None else [GraphDefinition(spec) for spec in extended()]
+
+    def position(self, saved: Mapping[str, bytes]) -> Position:
+        """See `TaskDefinition.position`."""
+        head = TaskHead.of(self._spec, saved, 0)
+        return Position.decode(head.position) if head.position else Position()
+
+    @contextlib.asynccontextmanager
+    async def open(self, context: RunContext, checkpoints: Checkpoints) -> AsyncGenerator[GraphRunner]:
+        """See `TaskDefinition.open`."""
+        spec = self._spec
+        head = self._head(context, checkpoints)
+        # Installing operators and restoring their state may take longer than a lease lasts.
+        graph = await asyncio.to_thread(
+            TaskGraph, spec, head, checkpoints, context.me.clock.physical, context.counters_of
+        )
+        seeking = None if head.position or spec.start is None else Seeking.of(spec.start)
+        position = head.position_in(spec.inputs, 0 if spec.start is None else spec.start.since_ns)
+        async with graph.graph, context.log.follow(spec.inputs, position) as follower:
+            inputs = TaskInputs(context, follower, graph, seeking)
+            steps = StepRunner(
+                context.scope, context.turns, graph, inputs, self._judge_trial(head, checkpoints)
+            )
+            error = ""
+            try:
+                with context.records.recorder.including(graph.graph):
+                    yield GraphRunner(context, self, checkpoints, graph, inputs, steps)
+            except TooLarge as too_large:
+                error = too_large.what if too_large.fields.get("because") == "step" else ""
+                raise
+            finally:
+                numbers = checkpoints.state.number, checkpoints.last_sent
+                self._last_run = _EndedRun(numbers, steps.was_slow, error)
+                await inputs.close()
+
+    def _head(self, context: RunContext, checkpoints: Checkpoints) -> TaskHead:
+        head = TaskHead.of(self._spec, checkpoints.state.parts, context.me.clock.physical.now()[0])
+        if checkpoints.needs_new_incarnation:
+            head.incarnation = os.urandom(8)
+            head.numbers = dict.fromkeys(head.numbers, 0)
+        if checkpoints.lost:
+            head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + checkpoints.lost
+        return head
+
+    def _judge_trial(self, head: TaskHead, checkpoints: Checkpoints) -> str:
+        """Return why the last trial has failed, if it was ours. It does not count if only the lease or the broker was lost."""
+        last = self._last_run
+        if head.trial is None or checkpoints.state.number not in last.checkpoints:
+            return ""
+        if not last.error:
+            tries = max(0, head.trial.tries - 1)
+            # Its events stay suspect only after an earlier crash, or if one of them may need a thread.
+            head.trial = structs.replace(head.trial, tries=tries) if tries or last.was_slow else None
+        return last.error

@@ -1,0 +1,282 @@
+"""`GraphRunner`: one run of a task in a graph. It reads the inputs, takes checkpoints, and releases their outputs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from meshfold.core import Graph
+from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.errors import NotLeader, SchemaMismatch
+from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold.mesh.consumers.pipelines.step_runner import StepRunner
+from meshfold.mesh.consumers.pipelines.task import Task, TaskSpec
+from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold.mesh.consumers.pipelines.task_inputs import TaskInputs
+from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+from meshfold.mesh.protocol.route_rows import FlowRow
+from meshfold.mesh.store import Position
+
+__all__ = ("GraphRunner",)
+
+#: Seconds after which progress without outputs is committed. The next run reads these inputs again.
+QUIET_COMMIT_S: Final = 1.0
+#: The same while a timer waits, because the next run should know for how long.
+TIMER_COMMIT_S: Final = 5.0
+
+
+class GraphRunner(TaskRunner):
+    """Runs a task that was restored from its last checkpoint.
+
+    :param inputs: reads from the offset of that checkpoint
+    """
+
+    def __init__(
+        self,
+        context: RunContext,
+        definition: TaskDefinition,
+        checkpoints: Checkpoints,
+        graph: TaskGraph,
+        inputs: TaskInputs,
+        steps: StepRunner,
+    ) -> None:
+        self._context = context
+        self.definition = definition
+        self.checkpoints = checkpoints
+        #: the task in its graph, as of now. Change it only within `changing`, or right after `step`
+        self.state = graph
+        self.inputs = inputs
+        self._steps = steps
+        self.counters = dict(graph.counters)
+        self._wake = asyncio.Event()
+        self._room = asyncio.Event()
+        self._waiting: list[asyncio.Future[None]] = []
+        self._ended = False
+        #: when the next checkpoint is due, by the clock of the event loop; None if nothing has changed
+        self._commit_at: float | None = 0.0
+        #: the bytes of inputs that the last checkpoint has, and the events that the steps had taken by then
+        self._committed_bytes = 0
+        self._committed_events = 0
+        #: where the next run begins, if that is to be elsewhere
+        self._moved_to: Position | None = None
+
+    @property
+    def spec(self) -> TaskSpec:
+        """The declaration of the task."""
+        return self.state.spec
+
+    @property
+    def graph(self) -> Graph:
+        """The graph of the task."""
+        return self.state.graph
+
+    @property
+    def task(self) -> Task:
+        """The task, with its state."""
+        return self.state.task
+
+    def gauges(self) -> dict[str, int]:
+        """See `TaskRunner.gauges`."""
+        return self.task.gauges()
+
+    def flow(self, node: str) -> list[FlowRow]:
+        """See `TaskRunner.flow`."""
+        return self.inputs.flow(node)
+
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
+        """See `Accounts.ended`."""
+        self.inputs.producer_ended(tag, incarnation, clean=clean)
+
+    async def run(self) -> None:
+        """See `TaskRunner.run`."""
+        checkpoints = self.checkpoints
+        head = self.state.head
+        has_lost_data = head.generation != checkpoints.generation or checkpoints.has_lost_entries
+        head.generation = checkpoints.generation
+        try:
+            await self._send([*(self.task.store_lost() if has_lost_data else ()), *checkpoints.state.outputs])
+            await first_of(
+                self._commit_all(), self._read_all(), checkpoints.maintain(lambda: self._commit_in(0.0))
+            )
+        finally:
+            self._ended = True
+            for waiter in self._waiting:
+                if not waiter.done():
+                    waiter.set_exception(self._over())
+
+    def step(self) -> None:
+        """Bring the time of the task to the present, before it is changed from outside.
+
+        :raises NotLeader: if the run has ended
+        """
+        if self._ended:
+            raise self._over()
+        self.state.advance()
+
+    @contextlib.asynccontextmanager
+    async def changing(self) -> AsyncGenerator[None]:
+        """Let a block change the task between two steps, and commit that. Raises as `commit`."""
+        async with self._steps.between_steps:
+            self.step()
+            yield
+        await self.commit()
+
+    def move_to(self, position: Position) -> None:
+        """Have the task read on from another position. Call it within `changing`."""
+        self._moved_to = position
+        self.state.head.begun = {}
+        self.state.head.trial = None
+        self._steps.stop()
+
+    async def commit(self) -> None:
+        """Return when all changes so far are in a checkpoint.
+
+        :raises NotLeader: if the run has ended; they may be in one or not
+        """
+        if self._ended:
+            raise self._over()
+        self._waiting.append(done := asyncio.get_running_loop().create_future())
+        self._commit_in(0.0)
+        await done
+
+    async def flush(self) -> None:
+        """See `TaskRunner.flush`."""
+        if self._commit_at is not None or self.state.has_outputs:
+            await self.commit()
+
+    def check_room(self) -> None:
+        """Continue to read if the task has room again."""
+        self._room.set()
+
+    def _over(self) -> NotLeader:
+        name = self.spec.name
+        return NotLeader(
+            f"{self._context.me.name} no longer runs {name.text}", group=name.election, leader=None
+        )
+
+    def _commit_in(self, seconds: float) -> None:
+        at = asyncio.get_running_loop().time() + seconds
+        self._commit_at = at if self._commit_at is None else min(at, self._commit_at)
+        self._wake.set()
+
+    def _is_full(self) -> bool:
+        """Whether the next checkpoint has as much as it should."""
+        read_bytes = self.inputs.done_bytes - self._committed_bytes
+        has_read_enough = read_bytes >= self.checkpoints.input_bytes_max(self._committed_bytes)
+        return has_read_enough or self._room_events() <= 0 or self.state.is_full
+
+    def _room_events(self) -> int:
+        """How many more events the next checkpoint may have."""
+        return self.checkpoints.events_max - (self._steps.taken - self._committed_events)
+
+    async def _read_all(self) -> None:
+        steps = self._steps
+        while True:
+            while steps.has_stopped or self._is_full() or not self.task.has_room():
+                self._room.clear()
+                await self._room.wait()
+            done_bytes = self.inputs.done_bytes
+            try:
+                piece = await self.inputs.next()
+            except SchemaMismatch:
+                # What was before it is done, whoever reads on.
+                await self.commit()
+                raise
+            was_on_trial = self.state.head.trial is not None
+            if piece is not None:
+                was_on_trial |= await steps.work_on(piece, self.commit, max(1, self._room_events()))
+            elif self.inputs.caught_up:
+                steps.caught_up()
+            if steps.has_stopped or self._is_full() or (was_on_trial and self.state.head.trial is None):
+                self._commit_in(0.0)
+            elif piece is not None or done_bytes != self.inputs.done_bytes:
+                self._commit_in(QUIET_COMMIT_S)
+
+    async def _commit_all(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            async with self._steps.between_steps:
+                timer_s = self.state.advance()
+            if timer_s is not None:
+                self._commit_in(TIMER_COMMIT_S)
+            self._wake.clear()
+            self.check_room()
+            commit_s = None if self._commit_at is None else self._commit_at - loop.time()
+            if self.state.has_outputs or (commit_s is not None and commit_s <= 0):
+                is_last = self._steps.has_stopped
+                began = loop.time()
+                hurries = self._is_full() or self._steps.is_on_trial or is_last or self.checkpoints.is_local
+                await self._checkpoint()
+                if is_last:
+                    return
+                await asyncio.sleep(0 if hurries else began + self.spec.commit_s - loop.time())
+                continue
+            waits = [max(0.001, wait_s) for wait_s in (timer_s, commit_s) if wait_s is not None]
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(waits, default=None)):
+                    await self._wake.wait()
+
+    async def _checkpoint(self) -> None:
+        """Take one checkpoint. Reading continues while it is stored."""
+        # 1. Capture offset, state, dead letters and outputs. Nothing is awaited, so all are of the same moment.
+        position = self.inputs.encoded_position() if self._moved_to is None else self._moved_to.encode()
+        parts, outputs = self._capture(position)
+        counters = dict(self.state.counters)
+        waiting = len(self._waiting)
+        read_seq = self.inputs.done_seq
+        read_bytes = self.inputs.done_bytes - self._committed_bytes
+        events = self._steps.taken - self._committed_events
+        self._committed_bytes += read_bytes
+        self._committed_events += events
+        self._commit_at = None
+        self.check_room()
+
+        # 2. Store them in one write.
+        await self.checkpoints.commit(parts, outputs, self.state.origin, events)
+
+        # 3. Answer those who wait for it.
+        self._report_missed(counters)
+        self.counters = counters
+        self.task.committed(outputs)
+        for waiter in self._waiting[:waiting]:
+            if not waiter.done():
+                waiter.set_result(None)
+        del self._waiting[:waiting]
+
+        # 4. Release the outputs.
+        await self._send(outputs)
+        if self.checkpoints.state.outputs:
+            # Record that they are sent, so that no later run sends them again after they have expired.
+            self._commit_in(QUIET_COMMIT_S)
+
+        # 5. Release the inputs.
+        self.checkpoints.consumed(read_seq, read_bytes)
+
+    def _capture(self, position: bytes) -> tuple[SavedParts, list[OutputBatch]]:
+        checkpoints = self.checkpoints
+        parts, outputs = self.state.capture(position, whole=checkpoints.wants_snapshot())
+        if checkpoints.wants_snapshot(parts):
+            parts, more = self.state.capture(position, whole=True)
+            outputs += more
+        self.state.leave_room(checkpoints.state.sizes(parts)[0])
+        return parts, outputs
+
+    async def _send(self, outputs: list[OutputBatch]) -> None:
+        declared = {route.address for route in self.spec.outputs}
+        if refused := sum(output.count for output in outputs if output.address not in declared):
+            self.state.counters["refused"] += refused
+        known = [output for output in outputs if output.address in declared]
+        await self.checkpoints.send(known, self.state.origin, self.task.store_lost)
+
+    def _report_missed(self, counters: dict[str, int]) -> None:
+        if counters.get("missed", 0) > self.counters.get("missed", 0):
+            name = self.spec.name.text
+            self._context.records.problems.report(
+                f"missed {name}",
+                f"events expired or were lost before {name} had read them (this is shown until the node restarts)",
+                fix="`meshfold work ls` counts them; keep more, or read sooner",
+                severity="warning",
+            )

@@ -1,0 +1,127 @@
+"""`TaskConsumer`: the base of the consumers that this node runs, with or without failover."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, Self
+
+from meshfold.core import Route
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import all_of
+from meshfold.core.durations import Duration, to_seconds
+from meshfold.core.model.registry import Action
+from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.base.supervised import Supervised
+from meshfold.mesh.consumers.checkpoints.outputs import Outputs
+from meshfold.mesh.consumers.consumer import Consumer
+from meshfold.mesh.consumers.options import ConsumerOptions
+from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+from meshfold.mesh.consumers.supervisor import TaskSupervisor
+from meshfold.mesh.consumers.turns import Turns
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.rpc.election import MeshElectorate
+from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.store.routes import DurableRoutes
+from meshfold.security import Keyring
+
+__all__ = ("ConsumerHost", "TaskConsumer")
+
+
+class ConsumerHost(NamedTuple):
+    """The parts of a node that its consumers use."""
+
+    me: ThisNode
+    trust: MeshTrust
+    keyring: Keyring
+    records: Records
+    durable: DurableRoutes
+    voters: VoterClient
+    electorate: MeshElectorate
+    turns: Turns
+
+
+class TaskConsumer(Supervised, Consumer):
+    """Has a supervisor for each task, and the outboxes of their outputs. If it fails, the rest of the node continues.
+
+    :raises GrantDenied: if this node may not read an input or publish an output
+    :raises WiringError: if this process does not own the node's folder
+    """
+
+    def __init__(
+        self, host: ConsumerHost, scope: Scope, options: ConsumerOptions, tasks: Sequence[TaskDefinition]
+    ) -> None:
+        self.name = options.name
+        self.options = options
+        self._host = host
+        inboxes = {task.name.inbox for task in tasks}
+        self._inputs = _each_once((task.inputs for task in tasks), but=inboxes)
+        self._outputs = _each_once((task.outputs for task in tasks), but=inboxes)
+        self._require_grants()
+        host.durable.require_folder(self._inputs[0])
+        super().__init__(scope, f"the consumer {self.name}")
+        self._outboxes = Outputs(
+            host.durable, self._scope, self.name, self._outputs, send_early=options.failover
+        )
+        self._context = RunContext(
+            host.me, host.records, host.durable.log, host.turns, self._scope.child("tasks"), self._counters_of
+        )
+        self._scope.defer(self._flush)
+        self._scope.defer(self._become_closed)
+
+    @property
+    @abstractmethod
+    def _supervisors(self) -> Mapping[str, TaskSupervisor]:
+        """By the name of the task."""
+
+    def _counters_of(self, task: str) -> Mapping[str, int]:
+        return next((status.counters for status in self.tasks() if status.name == task), {})
+
+    def _require_grants(self) -> None:
+        for route in self._inputs:
+            self._host.trust.require(Action.META_READ, route)
+        for route in self._outputs:
+            self._host.trust.require(Action.OWN, route)
+
+    def runner(self, task: str) -> TaskRunner | None:
+        """Return the present run of a task on this node, for the parts of this package."""
+        runner = self._supervisors[task].runner
+        return runner if runner is not None and runner.checkpoints.is_valid else None
+
+    @property
+    def running(self) -> tuple[str, ...]:
+        """See `Consumer.running`."""
+        return tuple(task for task in self._supervisors if self.runner(task) is not None)
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """See `Consumer.counters`."""
+        total = Counter[str]()
+        for task in self.tasks():
+            total.update(task.counters)
+        return total
+
+    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
+        """See `Consumer.ready`."""
+        return Reply(self._wait_ready(to_seconds(timeout, "timeout")), self._scope.loop)
+
+    def close(self) -> Reply[None]:
+        """See `Consumer.close`."""
+        return Reply(self._scope.close(), self._scope.loop)
+
+    async def _flush(self) -> None:
+        await all_of([supervisor.flush() for supervisor in self._supervisors.values()])
+
+    def _why_not_ready(self) -> str:
+        return "; ".join(self._host.records.problems.lines()) or super()._why_not_ready()
+
+    def _halt(self) -> None:
+        """Stop the tasks. The outputs that they have committed are still sent."""
+        self._context.scope.close_soon()
+
+
+def _each_once(groups: Iterable[Iterable[Route[Any]]], *, but: set[Route[Any]]) -> list[Route[Any]]:
+    return list(dict.fromkeys(route for group in groups for route in group if route not in but))

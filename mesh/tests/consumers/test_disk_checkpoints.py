@@ -1,0 +1,83 @@
+"""Pipelines without failover, whose checkpoints are on the disk of their node."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import shutil
+from pathlib import Path
+
+import meshfold as mf
+from meshfold.testing import SimulatedMesh
+
+NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
+SUMS = mf.route("worker/line/sums", int, keep="1d")
+WORDS = mf.route("feed/line/words", str, keep="1d")
+
+
+async def summing(node: mf.Node, stop: asyncio.Event) -> None:
+    node.pipeline("sums")(lambda graph: graph.pipe(NUMBERS).scan(mf.sum_()).into(SUMS))
+
+
+async def start(mesh: SimulatedMesh) -> tuple[mf.Node, list[int]]:
+    sums = list[int]()
+    feed, _ = await mesh.start("feed", ("worker", summing))
+    feed.on(SUMS, name="sums")(sums.append)
+    return feed, sums
+
+
+async def test_kills_repeat_no_output(simulated_mesh: SimulatedMesh) -> None:
+    feed, sums = await start(simulated_mesh)
+    chance = random.Random(1)
+    for number in range(1, 61):
+        await feed.publish(NUMBERS, number)
+        await simulated_mesh.advance(chance.choice((0.001, 0.003, 0.01, 0.3)))
+        if number % 4 == 0:
+            simulated_mesh.kill("worker")
+            await simulated_mesh.restart("worker")
+    await simulated_mesh.until(lambda: len(sums) >= 60)
+    assert sums == list(itertools.accumulate(range(1, 61)))
+
+
+async def test_readers_get_the_results_of_a_restored_backup(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    feed, sums = await start(simulated_mesh)
+    await feed.publish(NUMBERS, 100)
+    await simulated_mesh.until(lambda: sums)
+    await simulated_mesh.stop("worker")
+    (database,) = simulated_mesh.folder("worker").rglob("durable.db")
+    shutil.copy(database, tmp_path / "backup")
+    await simulated_mesh.restart("worker")
+    await feed.publish(NUMBERS, 20)
+    await simulated_mesh.until(lambda: len(sums) == 2)
+    await simulated_mesh.stop("worker")
+    shutil.copy(tmp_path / "backup", database)
+    await feed.publish(NUMBERS, 3)
+    await simulated_mesh.restart("worker")
+    await simulated_mesh.until(lambda: 123 in sums)
+
+
+async def test_no_output_leaves_while_the_disk_is_full(simulated_mesh: SimulatedMesh) -> None:
+    feed, sums = await start(simulated_mesh)
+    await simulated_mesh.advance(3)
+    full = simulated_mesh.fill_disk("worker")
+    await feed.publish(NUMBERS, 100)
+    await simulated_mesh.advance(10)
+    assert sums == []
+    assert "its checkpoint is not saved" in str((await simulated_mesh.status()).problems)
+    full.end()
+    await feed.publish(NUMBERS, 20)
+    await simulated_mesh.until(lambda: len(sums) >= 2)
+    assert sums == [100, 120]
+
+
+async def test_the_state_is_encrypted(simulated_mesh: SimulatedMesh) -> None:
+    feed, worker = await simulated_mesh.start("feed", "worker")
+    consumer = worker.pipeline("words")(lambda graph: graph.pipe(WORDS).window(5, aggregate=len).into(SUMS))
+    await feed.publish(WORDS, "confidential")
+    await simulated_mesh.until(lambda: consumer.counters["read"])
+    await simulated_mesh.stop("worker")
+    files = [path for path in simulated_mesh.folder("worker").rglob("*") if path.is_file()]
+    assert not any(b"confidential" in path.read_bytes() for path in files)
