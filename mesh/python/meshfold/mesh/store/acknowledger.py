@@ -74,7 +74,10 @@ class Acknowledger:
         sources = list(self._saved.sources.items())
         routes = {self._route.tag: self._route.address}
         if self._route.placeholders:
-            routes = {parse_address(address).tag: address for address in self._saved.first_keys}
+            routes = {
+                parse_address(address).tag: address
+                for address in (*self._saved.first_keys, *self._saved.ahead)
+            }
         return {
             _Producer(routes.get(source[:8], self._route.address), source[8:16]): _Mark(
                 source[16:], seen.gapless

@@ -21,18 +21,18 @@ from meshfold.security.epochs import Vector, pack_vector, unpack_vector
 from meshfold.security.frame import KEY_EPOCHS
 from meshfold.security.reseal import DRAFT, reseal
 
-__all__ = ("CurrentKeys", "key_is_late")
+__all__ = ("ROW_EPOCHS", "CurrentKeys", "key_is_late")
 
 _DRAFT: Final = pack_vector(DRAFT)
 #: Where a row has the key epochs of its first frame, which stands behind its length. Its other frames have the same.
-_ROW_EPOCHS: Final = slice(4 + KEY_EPOCHS.start, 4 + KEY_EPOCHS.stop)
+ROW_EPOCHS: Final = slice(4 + KEY_EPOCHS.start, 4 + KEY_EPOCHS.stop)
 #: Rows that are resealed before other tasks get a turn.
 TURN_ROWS: Final = 32
 
 
 def _is_draft(row: Row) -> bool:
     """Return whether only its producer can open a row."""
-    return row.frames[_ROW_EPOCHS] == _DRAFT
+    return row.frames[ROW_EPOCHS] == _DRAFT
 
 
 def key_is_late(route: Route[Any]) -> TransportTimeout:
@@ -63,7 +63,7 @@ class CurrentKeys:
         return [
             row
             for row in rows
-            if _is_draft(row) or (row.number > stored and row.frames[_ROW_EPOCHS] < current)
+            if _is_draft(row) or (row.number > stored and row.frames[ROW_EPOCHS] < current)
         ]
 
     async def reseal(self, route: Route[Any], rows: list[Row]) -> list[Row]:
@@ -84,9 +84,9 @@ class CurrentKeys:
     async def _fetch_key(self, route: Route[Any], row: Row) -> None:
         """A restart, or two minutes, remove a replaced key from the keyring."""
         try:
-            self._sealing.keyring.recorded_key("d", route.addr, unpack_vector(row.frames[_ROW_EPOCHS]))
+            self._sealing.keyring.recorded_key("d", route.addr, unpack_vector(row.frames[ROW_EPOCHS]))
         except KeyMissing:
-            if await self._earlier_keys.fetch(route, row.frames[_ROW_EPOCHS], payloads=True) == "not_ended":
+            if await self._earlier_keys.fetch(route, row.frames[ROW_EPOCHS], payloads=True) == "not_ended":
                 raise key_is_late(route) from None
 
     def _resealed(self, route: Route[Any], row: Row) -> Row:

@@ -151,7 +151,9 @@ class Cursor:
         self._follow(Position.decode(self._begun.position.encode()))
 
     def _follow(self, position: Position) -> None:
-        self._follower = self._log.follow([self.route], position)
+        self._follower = self._log.follow(
+            [self.route], position, own=self.options.contract != "effectively_once"
+        )
         if self.options.name is not None:
             self._follower.numbering.on_forged_key = self._bury_sealed
 
@@ -188,10 +190,10 @@ class Cursor:
             self.changed.set()
         return None
 
-    def _mark(self) -> tuple[Anchor, int, int]:
+    def _mark(self) -> tuple[Anchor, int, int, int]:
         """What can change in the position without an event."""
         position = self.follower.position
-        return position.anchor, position.missed, len(position.passed)
+        return position.anchor, position.missed, len(position.passed), sum(position.ahead.values())
 
     async def _seek(self, seeking: Seeking) -> OpenBatch | None:
         if not await seeking.poll(self.follower):

@@ -102,16 +102,17 @@ class CursorRead(DurableRead):
 
     async def _follow(self) -> None:
         cursor = self.cursor
-        await self._open(cursor.follower)
-        self._check_expired()
-        cursor.changed.set()
+        is_checked = False
         while True:
+            if not is_checked and cursor.follower.entries.is_open:
+                is_checked = True
+                self._check_contract(cursor.follower)
+                self._check_expired()
+                cursor.changed.set()
             if cursor.follower.caught_up:
                 cursor.caught_up()
                 self._working()
-                entries = cursor.follower.entries
-                if entries.is_open and not entries.has_more:
-                    self.read_until_s = entries.heard_at
+                self.read_until_s = cursor.follower.read_until_s or self.read_until_s
             await self._wait_for_room()
             if (opened := await cursor.next()) is not None:
                 await self._take_or_bury(opened)
@@ -119,7 +120,8 @@ class CursorRead(DurableRead):
     def _check_expired(self) -> None:
         follower = self.cursor.follower
         state = follower.entries.following.routes.get(self.route.address)
-        if state is not None and 0 < follower.position.anchor.seq < state.expired_seq:
+        is_ahead = follower.position.ahead.get(self.route.address, 0) > 0
+        if state is not None and not is_ahead and 0 < follower.position.anchor.seq < state.expired_seq:
             what = f"events of {self.route.text} expired before {self.options.name} had read them: keep more, or read sooner"
             what += " (this is shown until the node restarts)"
             self._problems.report(f"expired {self.route.address}", what)

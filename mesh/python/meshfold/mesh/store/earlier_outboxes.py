@@ -28,6 +28,7 @@ from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
+from meshfold.mesh.store.outbox import load_rows
 from meshfold.mesh.store.sqlite import unavailable
 from meshfold.mesh.store.writer import IDLE_S, RouteWriter
 
@@ -44,6 +45,12 @@ class _NotedRoute(msgspec.Struct):
     contract: str
     retention: Retention
     outbox_bytes: int
+    #: the name of the outbox, if it has the output of a consumer
+    output: str = ""
+
+    @property
+    def name(self) -> str:
+        return self.output or self.address
 
 
 class EarlierOutboxes:
@@ -54,28 +61,33 @@ class EarlierOutboxes:
         self._scope = scope
         self._log = log
         self._committer = committer
-        #: by address: the routes that this run has shared, the scopes of those that are kept here, and those with unconfirmed rows
+        #: by the name of the outbox: the routes that this run has shared, the scopes of those that are kept here, and those with unconfirmed rows
         self._shared: set[str] = set()
         self._kept: dict[str, Scope] = {}
         self._unconfirmed: set[str] = set()
-        self._is_loading = False
         #: held while the mark is written, which several routes may want at once
         self._marking = asyncio.Lock()
 
     def start(self) -> None:
         """Keep the events of all noted routes in the store, until they expire."""
-        self._is_loading = True
+        self._log.outboxes.is_loading = True
         self._scope.retrying("earlier outboxes", self._load, problem="the outboxes of earlier runs wait")
 
     async def _load(self) -> None:
-        for note in await self._committer.store.notes(_PREFIX):
-            noted = msgspec.msgpack.decode(note, type=_NotedRoute)
-            if noted.address not in self._shared:
-                scope = self._kept[noted.address] = self._scope.child(noted.address)
-                self._unconfirmed.add(noted.address)
-                scope.defer(partial(self._unconfirmed.discard, noted.address))
+        store = self._committer.store
+        outboxes = self._log.outboxes
+        routes = [msgspec.msgpack.decode(note, type=_NotedRoute) for note in await store.notes(_PREFIX)]
+        for noted in (noted for noted in routes if noted.contract != "latest"):
+            rows = outboxes.get(store, noted.name, Address.parse(noted.address))
+            await load_rows(rows, noted.retention)
+            outboxes.offer(rows)
+        for noted in routes:
+            if noted.name not in self._shared:
+                scope = self._kept[noted.name] = self._scope.child(noted.name)
+                self._unconfirmed.add(noted.name)
+                scope.defer(partial(self._unconfirmed.discard, noted.name))
                 scope.retrying("outbox", partial(self._keep, scope, noted))
-        self._is_loading = False
+        outboxes.finish_loading()
 
     async def _keep(self, scope: Scope, noted: _NotedRoute) -> None:
         """A writer declares its route, which the program may have given up. So one runs only while the store lacks rows."""
@@ -93,15 +105,15 @@ class EarlierOutboxes:
     async def _refill_once(self, writer: RouteWriter) -> bool:
         """Wait until the store lacks rows, and send them. Return False if all rows have expired instead."""
         outbox = writer.outbox
-        address = writer.route.address
+        name = outbox.rows.name
         await outbox.open()
         while outbox.confirmed >= outbox.last and not await self._has_lost_data(writer):
-            self._unconfirmed.discard(address)
+            self._unconfirmed.discard(name)
             await writer.tidy()
             if not outbox.size_bytes:
                 return False
             await asyncio.sleep(IDLE_S)
-        self._unconfirmed.add(address)
+        self._unconfirmed.add(name)
         writer.sender.is_urgent = True
         writer.start()
         await outbox.until(lambda: writer.sender.started and outbox.confirmed >= outbox.last)
@@ -123,19 +135,23 @@ class EarlierOutboxes:
         schema = Schema.from_description(noted.description)
         route = Route(Address.parse(noted.address), schema, noted.secrecy, noted.shreddable)
         options = ShareOptions(noted.contract, noted.retention, noted.outbox_bytes, None)
-        return RouteWriter(self._me, scope, self._log, self._committer, route, options, route.address)
+        return RouteWriter(self._me, scope, self._log, self._committer, route, options, noted.name)
 
-    async def hand_over(self, route: Route[Any], options: ShareOptions) -> None:
-        """Leave an outbox to the bridge of its route. Note the route, because the next run may not share it. Raises as `LocalStore`."""
-        self._shared.add(route.address)
-        if (scope := self._kept.pop(route.address, None)) is not None:
+    async def hand_over(self, route: Route[Any], options: ShareOptions, output: str = "") -> None:
+        """Leave an outbox to a writer that opens it next. Note it, because the next run may not use it. Raises as `LocalStore`.
+
+        :param output: the name of the outbox, if it has the output of a consumer
+        """
+        name = output or route.address
+        self._shared.add(name)
+        if (scope := self._kept.pop(name, None)) is not None:
             await scope.close()
         if options.token is None:
-            await self._note(route, options)
+            await self._note(route, options, output)
 
-    async def _note(self, route: Route[Any], options: ShareOptions) -> None:
+    async def _note(self, route: Route[Any], options: ShareOptions, output: str) -> None:
         store = self._committer.store
-        key = _PREFIX + route.address
+        key = _PREFIX + (output or route.address)
         noted = _NotedRoute(
             route.address,
             route.schema.description,
@@ -144,6 +160,7 @@ class EarlierOutboxes:
             options.contract,
             options.retention,
             options.outbox_bytes,
+            output,
         )
         note = msgspec.msgpack.encode(noted)
         if await store.note(key) != note:
@@ -158,4 +175,4 @@ class EarlierOutboxes:
 
     async def wait_until_sent(self) -> None:
         """Return when the broker has all events that `start` has found, and the voters have confirmed that."""
-        await poll_until(lambda: not self._is_loading and not self._unconfirmed)
+        await poll_until(lambda: not self._log.outboxes.is_loading and not self._unconfirmed)

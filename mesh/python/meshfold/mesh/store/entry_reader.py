@@ -34,7 +34,7 @@ from meshfold.mesh.store.jetstream import JetStream
 from meshfold.mesh.store.puller import Downlink, Puller
 from meshfold.security import Header
 
-__all__ = ("HEARTBEAT_S", "RETRY_S", "WINDOW_MESSAGES", "EntryReader", "Lag", "StreamMessage")
+__all__ = ("HEARTBEAT_S", "RETRY_S", "UNHEARD_S", "WINDOW_MESSAGES", "EntryReader", "Lag", "StreamMessage")
 
 #: Seconds between the heartbeats of an idle consumer.
 HEARTBEAT_S: Final = 1.0
@@ -389,18 +389,29 @@ class EntryReader:
             pass
         return delivery
 
-    async def poll(self) -> StreamMessage | None:
-        """Return the next message, or None after a heartbeat at the latest. Raises as `open`."""
+    @property
+    def is_ready(self) -> bool:
+        """Whether `poll` has something to work on without waiting."""
+        consumer = self._consumer
+        return consumer is not None and bool(consumer.queue) and not consumer.needs_successor
+
+    async def wait(self) -> None:
+        """Do the waiting of `poll`, and take nothing. Raises as `open`."""
         consumer = self._consumer
         if consumer is None:
             await self.open()
-            return None
+            return
         if not consumer.queue and not consumer.needs_successor:
             await self._wait(consumer)
         if consumer.needs_successor and consumer is self._consumer:
             await self._open_successor(consumer)
+
+    async def poll(self) -> StreamMessage | None:
+        """Return the next message, or None after a heartbeat at the latest. Raises as `open`."""
+        consumer = self._consumer
+        await self.wait()
         # What has come for a consumer that was given up meanwhile is delivered again.
-        if not consumer.queue or consumer is not self._consumer:
+        if consumer is None or not consumer.queue or consumer is not self._consumer:
             return None
         item = consumer.queue[0]
         if isinstance(item, StreamMessage):

@@ -1,237 +1,215 @@
-"""`Follower`: the batches of durable routes in the order of the stream: verified, opened, and each once.
+"""`Follower`: the batches of durable routes: verified, opened, and each once.
 
-History and new entries come from the same consumer, so there is no switch between them.
+They come from the broker (`MeshBatches`), and those of this node also from its outboxes (`OwnBatches`). Both move one position, and only
+within `poll`. A task of the follower does the waiting for the broker, so that an outage does not hold up the outboxes.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final, Self, final
 
 from meshfold.core import Route
-from meshfold.core.errors import FrameRejected
-from meshfold.core.model.route_finder import RouteFinder
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import wait_for_event
+from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.live.batch import Batch
-from meshfold.mesh.member.refusals import Refusals
-from meshfold.mesh.protocol.store import Following
-from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
-from meshfold.mesh.store.entry_reader import EntryReader, Lag
-from meshfold.mesh.store.frames import Crossing, StoredFrame, StoredFrames
-from meshfold.mesh.store.missing import MissingEvents
-from meshfold.mesh.store.numbering import Numbering
+from meshfold.mesh.store.entry_reader import HEARTBEAT_S, UNHEARD_S, Lag
+from meshfold.mesh.store.frames import TURN_FRAMES
+from meshfold.mesh.store.local_rows import LocalOutboxes
+from meshfold.mesh.store.mesh_batches import MeshBatches
 from meshfold.mesh.store.opening import StoredOpener
-from meshfold.mesh.store.position import Position
-from meshfold.mesh.store.proofs import Proofs
-from meshfold.mesh.store.runs import Runs
-from meshfold.mesh.store.site_frames import SiteFrames
-from meshfold.security import Opened
+from meshfold.mesh.store.own_batches import OwnBatches
 
-__all__ = ("Follower", "MeshBatches")
+__all__ = ("Follower", "MergedBatches")
 
-#: Seconds that the voters have to say why events are missing.
-ASK_S: Final = 1.0
-#: A new run of a producer makes a reader ask them again, but only once in this many seconds.
-NEW_RUN_S: Final = 1.0
-#: A reader that has read something and caught up asks this often, and gives them less time.
-CAUGHT_UP_S: Final = 30.0
-CAUGHT_UP_ASK_S: Final = 0.25
+#: Seconds that own rows wait for older events in a backlog at the broker: at the start, and after each of these.
+BACKLOG_S: Final = 1.0
+#: Seconds that a frame of the broker may wait for a key or a proof before own rows get a turn: with voters, and without.
+STUCK_S: Final = 5.0
+STUCK_ALONE_S: Final = 0.05
 
 
-class MeshBatches:
-    """The batches that nodes of this mesh have stored, and those that links have brought."""
+class MergedBatches:
+    """The batches of the broker and those of this node's outboxes. It has the interface of `MeshBatches`."""
 
     def __init__(
         self,
+        scope: Scope,
+        outboxes: LocalOutboxes,
         opener: StoredOpener,
-        sites: SiteFrames,
-        proofs: Proofs,
-        refusals: Refusals,
-        entries: EntryReader,
+        broker: MeshBatches,
         routes: Sequence[Route[Any]],
-        position: Position,
-        *,
-        lasting: bool,
+        hears_voters: Callable[[], bool],
+        now_ms: Callable[[], int],
     ) -> None:
-        self._opener = opener
-        self._sites = sites
-        self._reject = refusals.reject
-        self._proofs = proofs
-        self.entries = entries
-        self.numbering = Numbering(position, refusals.reject, lasting=lasting)
-        self.missing = MissingEvents(position, routes)
-        self._lasting = lasting
-        self._routes = RouteFinder(routes)
-        #: those without placeholders
-        self._singles = [route for route in routes if not route.placeholders]
-        self._frames = StoredFrames(
-            entries, routes, self.numbering, refusals.reject, self.missing.count if lasting else None
-        )
-        #: what this node needs for each route; it stays the same, so that a lost grant stops the reader
-        self._actions = {route.address: opener.action_for(route) for route in routes}
-        self._runs = Runs(opener, self._frames)
-        self._following: Following | None = None
+        self._parent = scope
+        #: that of the waiting task, from the first `poll` on
+        self._scope: Scope | None = None
+        self._tag = opener.tag
+        self._broker = broker
+        self._hears_voters = hears_voters
+        self._now_ms = now_ms
         self._now = asyncio.get_running_loop().time
-        #: when the voters were asked last, and the last entry that was read by then
-        self._asked_at = self._now()
-        self._asked_seq = 0
-        #: the last entry that `_look_ahead` has seen
-        self._looked_seq = 0
+        self._woken = asyncio.Event()
+        self._own = OwnBatches(outboxes, opener, broker, routes, self._woken)
+        #: set while the task waits for the broker, and alone may use its reader
+        self._waiting = asyncio.Event()
+        #: whether a wait has ended since the broker's last turn, and its error
+        self._has_waited = False
+        self._error: MeshfoldError | None = None
+        self._turns = 0
+        #: until when rows wait for the broker's backlog, if they were written after a time in ms
+        self._backlog = (self._now() + BACKLOG_S, 0)
+        #: until when the broker gets no turn, because its next frame is stuck
+        self._stuck_until = 0.0
+        self._read_until_s: float | None = None
+
+    @property
+    def _is_cut_off(self) -> bool:
+        entries = self._broker.entries
+        return self._now() - entries.heard_at > UNHEARD_S or not (entries.is_open or self._hears_voters())
 
     @property
     def caught_up(self) -> bool:
         """See `Follower.caught_up`."""
-        return self._frames.caught_up
+        own = self._own
+        if self._broker.caught_up:
+            return own.is_idle
+        return self._is_cut_off and own.is_done and own.is_only_writer(or_may_be=not self._hears_voters())
+
+    @property
+    def read_until_s(self) -> float | None:
+        """See `Follower.read_until_s`."""
+        own = self._own
+        if self._is_cut_off and own.is_done and own.is_only_writer():
+            self._read_until_s = self._now()
+        elif own.is_idle and (until_s := self._broker.read_until_s) is not None:
+            self._read_until_s = max(until_s, self._read_until_s or until_s)
+        return self._read_until_s
 
     def lag(self) -> Lag:
         """See `Follower.lag`."""
-        return self._frames.lag()
+        own = self._own
+        # What the broker has then are copies.
+        is_local = own.is_only_writer() and (own.is_done or not own.is_idle)
+        lag = Lag() if is_local else self._broker.lag()
+        if (oldest_ms := own.oldest_ms()) is None:
+            return lag
+        return lag._replace(behind_s=max(lag.behind_s, round((self._now_ms() - oldest_ms) / 1e3, 1)))
+
+    async def _wait_for_broker(self) -> None:
+        while True:
+            await self._waiting.wait()
+            try:
+                await self._broker.entries.wait()
+            except MeshfoldError as error:
+                self._error = error
+            self._has_waited = True
+            self._waiting.clear()
+            self._woken.set()
 
     async def poll(self, *, join: bool) -> Batch | None:
         """See `Follower.poll`."""
-        self._check_consumer()
-        if join and (joined := self._take_run()) is not None:
-            return joined
-        batch = await self._frames.poll(self._take)
-        self._check_consumer()
-        if batch is None and self._lasting and self.entries.is_idle:
-            await self._check_end()
-        return batch
+        if self._scope is None:
+            self._scope = self._parent.child("follower")
+            self._scope.spawn("waiting for the broker", self._wait_for_broker())
+        self._turns += 1
+        if not self._turns % TURN_FRAMES:
+            await asyncio.sleep(0)
+        was_caught_up = self.caught_up
+        for may_wait in (True, False):
+            self._woken.clear()
+            reader = await self._own.next_reader(is_cut_off=self._is_cut_off)
+            pause_s = HEARTBEAT_S
+            if reader is not None and (pause_s := self._backlog_s(reader.queue[0].at_ms)) > 0:
+                reader = None
+            if self._is_brokers_turn() and (reader is None or self._turns % 2):
+                return await self._poll_broker(join=join)
+            if reader is not None:
+                return self._own.take(reader, join=join)
+            if not may_wait or self.caught_up != was_caught_up:
+                break
+            await wait_for_event(self._woken, pause_s)
+        return None
 
-    def _take_run(self) -> Batch | None:
-        """The next `poll` takes a single frame again, which gives other tasks a turn."""
-        run = self._runs.next()
-        if run is None:
+    def _backlog_s(self, written_ms: int) -> float:
+        """Return how long a row still waits for older events of other nodes."""
+        until_s, backlog_ms = self._backlog
+        if written_ms <= backlog_ms or self._broker.caught_up or self._is_cut_off:
+            return 0.0
+        return until_s - self._now()
+
+    def _is_brokers_turn(self) -> bool:
+        """Return whether the broker has something to work on. If it has not, let the task wait for that."""
+        if self._waiting.is_set() or self._now() < self._stuck_until:
+            return False
+        if self._has_waited or self._broker.is_ready:
+            return True
+        self._waiting.set()
+        return False
+
+    async def _poll_broker(self, *, join: bool) -> Batch | None:
+        broker = self._broker
+        self._has_waited = False
+        if (error := self._error) is not None:
+            self._error = None
+            raise error
+        if broker.has_new_consumer():
+            # The caller sees the voters' answer before the first batch.
             return None
-        first = run.frames[0]
-        last = run.frames[-1]
-        batch = self.numbering.add(last.entry, last.route, run.opened, run.description)
-        self.missing.reach(first.route, first.entry.seq)
-        self._frames.pass_over(len(run.frames))
-        return batch
-
-    async def _check_end(self) -> None:
-        """Count what has expired behind the last entry, while the reader was slow."""
-        if self.numbering.entry_seq != self._asked_seq and self._now() - self._asked_at >= CAUGHT_UP_S:
-            for route in self._singles:
-                await self._ask(route, CAUGHT_UP_ASK_S)
-                if self.entries.is_idle:
-                    self.missing.reach(route)
-
-    def _check_consumer(self) -> None:
-        """Learn from the answer that has created a new consumer. If that has nothing to deliver, all before has expired."""
-        following = self.entries.following
-        if self._lasting and following is not self._following and self.entries.is_open:
-            self._following = following
-            self.missing.begin(following)
-            for route in self.missing.routes_in(following) if self.caught_up else ():
-                self.missing.reach(route)
-
-    async def _ask(self, route: Route[Any], timeout_s: float, gap_after: int | None = None) -> None:
-        state = await self._proofs.state(route.address, timeout_s, gap_after)
-        self._asked_at = self._now()
-        self._asked_seq = self.numbering.entry_seq
-        if state is not None:
-            self.missing.learn(route, state)
-
-    def _may_skip(self, route: Route[Any]) -> bool:
-        """The values of a `latest` route, and the state of work, are wrong without their beginning."""
-        state = self.entries.following.routes.get(route.address)
-        return route.addr.layer != "internal" and state is not None and state.contract != "latest"
-
-    def _look_ahead(self) -> None:
-        """Ask for the keys of all new routes that wait, so that they come in one answer."""
-        for entry in self.entries.waiting():
-            if entry.seq > self._looked_seq:
-                self._looked_seq = entry.seq
-                route = self._routes.get(entry.subject.split(".", 4)[-1])
-                if route is not None and route.address not in self.numbering.position.first_keys:
-                    self._opener.want_key(route)
-
-    async def _take(self, frame: StoredFrame) -> Batch | None:
-        self._runs.forget()
-        route = frame.route
-        given = self._routes.given(route)
-        if given.placeholders and route.address not in self.numbering.position.first_keys:
-            self._look_ahead()
-        action = self._actions[given.address]
-        if frame.crossing is not None:
-            self._opener.require(action, route)
-            return await self._take_original(frame, frame.crossing)
-        opened = await self._opener.open(frame, action, self.numbering, may_skip=self._may_skip(route))
-        if opened is None:
-            return None
-        if route.addr.site is not None:
-            if (whole := self.numbering.whole(route, opened)) is not None:
-                self._frames.insert(self._sites.inside(frame, whole))
-            return None
-        await self._ask_if_missing(route, opened)
-        description = await self._opener.schemas.describe(route, opened.header.schema_id)
-        whole = self.numbering.whole(route, opened)
-        if whole is None:
-            return None
-        batch = self.numbering.add(frame.entry, route, whole, description)
-        if batch is not None and whole is opened and self._may_begin_run(batch):
-            self._runs.note(frame, opened, batch)
-        return self._explained(batch)
-
-    def _may_begin_run(self, batch: Batch) -> bool:
-        seen = self.numbering.position.sources.get(batch.source)
-        is_newest = seen is not None and seen.last == batch.last_seq
-        return is_newest and self._lasting and batch.schema_id != SNAPSHOT_SCHEMA
-
-    async def _take_original(self, frame: StoredFrame, crossing: Crossing) -> Batch | None:
-        """One frame that is refused says nothing about the others in its entry."""
-        route = frame.route
+        stuck_s = STUCK_S if self._hears_voters() else STUCK_ALONE_S
         try:
-            opened = await self._sites.open(frame, crossing)
-            if opened is None:
-                return None
-            await self._ask_if_missing(route, opened)
-            whole = self.numbering.whole(route, opened)
-            if whole is None:
-                return None
-            self._sites.check_token(whole, crossing)
-            batch = self.numbering.add(frame.entry, route, whole, crossing.voucher.description)
-            return self._explained(batch and self._sites.moved(batch, crossing))
-        except FrameRejected as error:
-            self._reject(error.reason, route.text)
+            async with asyncio.timeout(stuck_s if self._own.has_outboxes else None):
+                batch = await broker.poll(join=join, wait=False)
+        except TimeoutError:
+            self._stuck_until = self._now() + HEARTBEAT_S
             return None
+        if batch is not None and batch.sender != self._tag:
+            self._backlog = self._now() + BACKLOG_S, batch.hlc >> 16
+        elif batch is None and broker.entries.is_idle and self._own.is_done and self._own.is_confirmed:
+            broker.missing.forget_own()
+        return batch
 
-    def _explained(self, batch: Batch | None) -> Batch | None:
-        if batch is None or not self._lasting or batch.schema_id == SNAPSHOT_SCHEMA:
-            return batch
-        self.missing.reach(batch.route, batch.seq)
-        return self.missing.explain(batch)
-
-    async def _ask_if_missing(self, route: Route[Any], opened: Opened) -> None:
-        """Ask the voters if events may be missing before a frame. At a gap they also check the route."""
-        if opened.header.schema_id == SNAPSHOT_SCHEMA:
-            return
-        seen = self.numbering.previous(route, opened)
-        if seen is not None and seen.last:
-            if opened.header.first_seq > seen.last + 1:
-                await self._ask(route, ASK_S, seen.entry_seq)
-        elif self._lasting and self._now() - self._asked_at >= NEW_RUN_S:
-            await self._ask(route, ASK_S)
+    async def close(self) -> None:
+        """See `Follower.close`."""
+        self._own.close()
+        try:
+            if self._scope is not None:
+                await self._scope.close()
+        finally:
+            await self._broker.close()
 
 
 @final
 class Follower:
     """Reads durable routes. Made by `DurableLog.follow`. One task at a time may use it."""
 
-    def __init__(self, batches: MeshBatches) -> None:
-        self._batches = batches
-        self.entries = batches.entries
-        self.numbering = batches.numbering
-        self.missing = batches.missing
+    def __init__(self, broker: MeshBatches, merged: MergedBatches | None = None) -> None:
+        self._batches = merged or broker
+        #: With own rows, only look at it: the follower opens it by itself.
+        self.entries = broker.entries
+        self.numbering = broker.numbering
+        self.missing = broker.missing
         #: after the last batch that was returned
-        self.position = batches.numbering.position
+        self.position = broker.numbering.position
 
     @property
     def caught_up(self) -> bool:
-        """Whether nothing was stored behind the last batch when that was sent."""
+        """Whether nothing was stored behind the last batch when that was sent.
+
+        Without a broker it is also true at the end of this node's outboxes, if no other writer of the routes is known.
+        """
         return self._batches.caught_up
+
+    @property
+    def read_until_s(self) -> float | None:
+        """The time of the event loop before which all that was stored has been returned. None until it has caught up.
+
+        Without a broker it advances only if this node has an outbox of each route, and no other writer is known.
+        """
+        return self._batches.read_until_s
 
     def lag(self) -> Lag:
         """Return how far the next batch is behind."""
@@ -256,6 +234,8 @@ class Follower:
     async def poll(self, *, join: bool = False) -> Batch | None:
         """Work on the next frame, and return its batch if that is new. Raises as `next`.
 
+        With own rows it returns after about a second at the latest, also without a broker. Their batches have the `seq` 0.
+
         :param join: a batch may have the events of several frames. Where it ends then differs from one reader to the next
         """
         return await self._batches.poll(join=join)
@@ -268,7 +248,7 @@ class Follower:
 
     async def close(self) -> None:
         """Stop reading. Idempotent."""
-        await self.entries.close()
+        await self._batches.close()
 
     async def __aenter__(self) -> Self:
         return self

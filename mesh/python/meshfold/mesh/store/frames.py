@@ -17,7 +17,7 @@ from meshfold.mesh.store.entry_reader import EntryReader, Lag, StreamMessage
 from meshfold.mesh.store.numbering import Numbering
 from meshfold.security.voucher import Voucher
 
-__all__ = ("Crossing", "StoredFrame", "StoredFrames")
+__all__ = ("TURN_FRAMES", "Crossing", "StoredFrame", "StoredFrames")
 
 T = TypeVar("T")
 
@@ -85,16 +85,25 @@ class StoredFrames:
         present = self._frames.popleft()
         self._frames.extendleft(reversed([present, *frames]))
 
-    async def poll(self, take: Callable[[StoredFrame], Awaitable[T]]) -> T | None:
+    @property
+    def is_ready(self) -> bool:
+        """Whether `poll` has something to work on without waiting."""
+        return bool(self._frames) or self.entries.is_ready
+
+    async def poll(self, take: Callable[[StoredFrame], Awaitable[T]], *, wait: bool = True) -> T | None:
         """Call a function with the next frame, and return its result. Return None if no frame has come for a while.
 
         If the function raises `FrameRejected`, the rest of the entry is refused. After any other error, or if it is cancelled, the
         next call has the same frame.
+
+        :param wait: False takes only what has arrived
         """
         if self._work >= TURN_BYTES:
             self._work = 0
             await asyncio.sleep(0)
         self._work += TURN_BYTES // TURN_FRAMES
+        if not (wait or self.is_ready):
+            return None
         if not self._frames and (delivery := await self.entries.poll()) is not None:
             self._unpack(delivery)
         if not self._frames:

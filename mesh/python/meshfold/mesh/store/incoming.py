@@ -110,6 +110,9 @@ class DurableRead(Bridge):
         :raises WiringError: if the route's contract does not give what this reader asks for
         """
         await follower.entries.open()
+        self._check_contract(follower)
+
+    def _check_contract(self, follower: Follower) -> None:
         state = follower.entries.following.routes.get(self.route.address)
         if state is not None and state.contract == "latest" != self.options.contract:
             raise WiringError(

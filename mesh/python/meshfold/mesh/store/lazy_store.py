@@ -86,6 +86,7 @@ class LazyStore:
             self._voter_client,
             self._policy_sync,
             self._live.rule,
+            self._scope.child("followers"),
         )
         payloads = StoredPayloads(
             self._me.graph, self._connection.subjects, self._records.refusals, self._voter_client, log

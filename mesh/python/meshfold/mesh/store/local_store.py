@@ -57,6 +57,8 @@ class OutboxTotals(NamedTuple):
     last: int = 0
     events: int = 0
     size_bytes: int = 0
+    #: when the newest of them was written; only `evict` tells
+    at_ms: int = 0
 
 
 class LocalStore:
@@ -225,6 +227,15 @@ class LocalStore:
 
         return await self._call(work)
 
+    async def last_number(self, route: str) -> int:
+        """Return the number of the newest row of a route; 0 if there is none."""
+
+        def work(db: sqlite3.Connection) -> int:
+            ((last,),) = db.execute("SELECT max(number) FROM outbox WHERE route = ?", (route,)).fetchall()
+            return max([last or 0, *(row.number for row in self._logged(route, 0))])
+
+        return await self._call(work)
+
     async def rows(self, route: str, after: int, size_bytes: int) -> list[Row]:
         """Return the rows after a number, in order, until they have this size."""
 
@@ -266,7 +277,9 @@ class LocalStore:
                     and gone.size_bytes >= excess.size_bytes
                 ):
                     break
-                gone = OutboxTotals(number, gone.events + events, gone.size_bytes + size)
+                gone = OutboxTotals(
+                    number, gone.events + events, gone.size_bytes + size, max(gone.at_ms, at_ms)
+                )
                 is_overdue |= at_ms < before_ms - OVERDUE_MS
             cursor.close()
             if (

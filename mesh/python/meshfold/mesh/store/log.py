@@ -1,10 +1,10 @@
-"""`DurableLog`: stores and reads the batches of durable routes, without a graph and without local files."""
+"""`DurableLog`: stores and reads the batches of durable routes, without a graph."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Literal
@@ -13,6 +13,7 @@ from msgspec import structs
 
 from meshfold.consensus import Token
 from meshfold.core import Address, Route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import (
     MeshfoldError,
     StoreDamaged,
@@ -67,9 +68,11 @@ from meshfold.mesh.store.current_keys import CurrentKeys
 from meshfold.mesh.store.earlier_keys import EarlierKeys
 from meshfold.mesh.store.entry import EntryHeader, Origin, Sealable, events_in, fill_entries, pack
 from meshfold.mesh.store.entry_reader import RETRY_S, EntryReader
-from meshfold.mesh.store.follower import Follower, MeshBatches
+from meshfold.mesh.store.follower import Follower, MergedBatches
 from meshfold.mesh.store.jetstream import JetStream
 from meshfold.mesh.store.last_entries import LastEntries
+from meshfold.mesh.store.local_rows import LocalOutboxes
+from meshfold.mesh.store.mesh_batches import MeshBatches
 from meshfold.mesh.store.opening import StoredOpener
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
@@ -103,6 +106,18 @@ class _KnownGeneration:
     asking: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
+@dataclass
+class _LocalParts:
+    """What a log has on its own node."""
+
+    #: for the tasks of followers
+    scope: Scope
+    outboxes: LocalOutboxes
+    #: takes the acknowledgements of this node's consumers
+    on_acknowledged: Callable[[Acknowledge], None] | None = None
+    declaring: asyncio.Semaphore = field(default_factory=partial(asyncio.Semaphore, DECLARING_MAX))
+
+
 class DurableLog:
     """The durable routes of a mesh, as one node uses them. Call it in the node's event loop."""
 
@@ -117,6 +132,7 @@ class DurableLog:
         voters: VoterClient,
         policy_sync: PolicySync,
         rule: SealingRule,
+        scope: Scope,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -148,7 +164,7 @@ class DurableLog:
         #: the last query `durable_declare` of each route, and its answer
         self._declared: dict[str, tuple[Declare, Declared]] = {}
         self._generation = _KnownGeneration()
-        self._declaring = asyncio.Semaphore(DECLARING_MAX)
+        self._local = _LocalParts(scope, LocalOutboxes(me, sealing))
         #: that of this node, and in a link's node one for each site
         self._allowances: dict[str, Allowance] = {}
 
@@ -159,6 +175,15 @@ class DurableLog:
                 account, lambda address: self._voters.ask(DURABLE_QUOTA, AskGeneration(address))
             )
         return self._allowances[account]
+
+    @property
+    def outboxes(self) -> LocalOutboxes:
+        """The outboxes of this node, which its followers read."""
+        return self._local.outboxes
+
+    def on_acknowledged(self, take: Callable[[Acknowledge], None]) -> None:
+        """Let a function take what `acknowledge` has for this node itself."""
+        self._local.on_acknowledged = take
 
     @property
     def reachable(self) -> bool:
@@ -199,7 +224,7 @@ class DurableLog:
         return await self._declare(query)
 
     async def _declare(self, query: Declare) -> Declared:
-        async with self._declaring:
+        async with self._local.declaring:
             declared = await self._voters.ask(DURABLE_DECLARE, query)
         if declared.quota is not None:
             self._allowance(query.route).learn(declared.quota)
@@ -401,25 +426,38 @@ class DurableLog:
                     self._trust.wildcard_routes.want("m", parse_address(listed.address))
         return states
 
-    def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
+    def follow(
+        self, routes: Sequence[Route[Any]], position: Position | None = None, *, own: bool = True
+    ) -> Follower:
         """Return a reader of the batches of up to 64 routes, which may have placeholders. It changes `position` as it reads.
 
-        :param position: None reads from the first entry, for a caller that saves no position and counts no missing events
+        :param position: None reads from the first entry at the broker, for a caller that saves no position and counts no missing events
+        :param own: whether this node's events are read from its outboxes, which needs neither broker nor voter. Each producer's events
+            keep their order. False reads all in the order of the stream, which is the same for every reader
         """
         start = position or Position()
-        entries = self.entries(routes, start)
-        return Follower(
-            MeshBatches(
-                self.opener,
-                self._sites,
-                self.proofs,
-                self._records.refusals,
-                entries,
-                routes,
-                start,
-                lasting=position is not None,
-            )
+        broker = MeshBatches(
+            self.opener,
+            self._sites,
+            self.proofs,
+            self._records.refusals,
+            self.entries(routes, start),
+            routes,
+            start,
+            lasting=position is not None,
         )
+        if position is None or not own:
+            return Follower(broker)
+        merged = MergedBatches(
+            self._local.scope,
+            self.outboxes,
+            self.opener,
+            broker,
+            routes,
+            lambda: self.policy_sync.hears_voters,
+            self._me.clock.now_ms,
+        )
+        return Follower(broker, merged)
 
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return what the voters know of a route; None if it is not durable. Raises as `VoterClient.ask`."""
@@ -439,6 +477,9 @@ class DurableLog:
         It should while the producers have a higher version, and the writer of the batch is still one of them. Raises as `state`.
         """
         route = batch.route
+        if batch.sender == self._me.identity.tag and not self.policy_sync.hears_voters:
+            # The writer runs this program now.
+            return False
         state = await self.state(route)
         return (
             state is not None
@@ -495,8 +536,14 @@ class DurableLog:
         :raises TransportTimeout: if it does not answer
         """
         identity = self._trust.directory.lookup(producer)
-        if identity is not None:
-            query = Acknowledge(route.address, incarnation, seq, level, snapshot)
+        query = Acknowledge(route.address, incarnation, seq, level, snapshot)
+        if (
+            producer == self._me.identity.tag
+            and level == "stored"
+            and self._local.on_acknowledged is not None
+        ):
+            self._local.on_acknowledged(query)
+        elif identity is not None:
             await self._requester.ask(identity, DURABLE_ACKNOWLEDGE, query)
 
 

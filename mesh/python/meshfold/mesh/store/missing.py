@@ -46,6 +46,12 @@ class MissingEvents:
         self._overtaken: set[str] = set()
         #: by address, the events that have expired in this run of the reader, and whose producer is not known
         self._unseen: Counter[str] = Counter()
+        # Unfinished events from an outbox are counted when they come again.
+        addresses = {parse_address(address).tag: address for address in position.ahead}
+        for tag, seq, events in position.again:
+            if not seq and tag in addresses:
+                position.ahead[addresses[tag]] -= events
+        position.again = [entry for entry in position.again if entry[1]]
 
     def unseen(self, route: Route[Any]) -> int:
         """Return how many events of a route, or of its matches, have expired in this run, and have no known producer."""
@@ -61,7 +67,7 @@ class MissingEvents:
     def begin(self, following: Following) -> None:
         """Note the answer that has created a consumer."""
         position = self._position
-        is_new = not position.anchor.seq and not position.sources
+        is_new = not position.anchor.seq and (not position.sources or bool(position.ahead))
         self._listed = {*self._singles, *following.routes}
         self._forget_purged()
         for route in self.routes_in(following):
@@ -87,6 +93,7 @@ class MissingEvents:
             if self._routes.get(address) is not None:
                 del position.passed[address]
                 position.first_keys.pop(address, None)
+                position.ahead.pop(address, None)
 
     def learn(self, route: Route[Any], state: RouteState) -> None:
         """Note what the voters know of a route now."""
@@ -133,11 +140,41 @@ class MissingEvents:
 
     def _add_unseen(self, address: str, events: int) -> None:
         position = self._position
+        events -= self._take_ahead(address, events)
         position.missed += events
         if events:
             self._unseen[address] += events
         if (passed := position.passed.get(address)) is not None:
             position.passed[address] = replace(passed, unclaimed=passed.unclaimed + events)
+
+    def _take_ahead(self, address: str, events: int) -> int:
+        """Return how many of the next events at the broker were read from an outbox."""
+        ahead = self._position.ahead
+        taken = max(0, min(events, ahead.get(address, 0)))
+        if taken:
+            ahead[address] -= taken
+        return taken
+
+    def count_own(self, batch: Batch) -> Batch:
+        """Note a batch that was read from an outbox. Return it as `explain` does."""
+        position = self._position
+        address = batch.route.address
+        missed = position.missed
+        if batch.missed:
+            batch = replace(self.explain(batch), loss_reason="expired")
+        events = batch.count - batch.seen + position.missed - missed
+        position.ahead[address] = position.ahead.get(address, 0) + events
+        return batch
+
+    def count_copies(self, route: Route[Any], entry: StreamMessage, events: int) -> int:
+        """Note that an entry has so many events of this node that the reader has. Return how many came from an outbox."""
+        passed = self._position.passed.get(route.address)
+        is_counted = passed is not None and entry.seq <= passed.seq
+        return 0 if is_counted else self._take_ahead(route.address, events)
+
+    def forget_own(self) -> None:
+        """Note that the broker has delivered all that was read from outboxes."""
+        self._position.ahead = dict.fromkeys(self._position.ahead, 0)
 
     def count(self, route: Route[Any], entry: StreamMessage, events: int) -> None:
         """Note that an entry with so many events was read."""

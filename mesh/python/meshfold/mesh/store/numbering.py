@@ -17,10 +17,18 @@ from meshfold.security import Header, Opened
 from meshfold.security.chunks import Chunk, Reassembly
 from meshfold.security.frame import Flags
 
-__all__ = ("Numbering",)
+__all__ = ("Numbering", "chunk_of")
 
 #: Entries for which the position stays before a batch whose chunks are incomplete.
 CHUNK_ENTRIES_MAX: Final = 65_536
+
+
+def chunk_of(route: Route[Any], opened: Opened) -> tuple[tuple[bytes, bytes, bytes, int], Chunk]:
+    """Return the arguments of `Reassembly.add` for a chunk."""
+    header = opened.header
+    # The metadata of a chunk ends with the name of its batch.
+    key = route.addr.digest, opened.sender.tag, opened.meta[-32:], header.first_seq
+    return key, Chunk(opened.meta, opened.payload or b"", bool(header.flags & Flags.LAST))
 
 
 class Numbering:
@@ -58,13 +66,17 @@ class Numbering:
         if not len(self._chunks):
             self.position.anchor = entry.anchor
 
-    def has(self, route: Route[Any], header: Header) -> bool:
-        """Return whether the reader has the events of a frame, as far as its header tells."""
+    def has_numbers(self, route: Route[Any], header: Header) -> bool:
+        """Return whether the reader has the events of a frame that has no origin."""
         source = route.addr.tag + header.sender_tag + header.incarnation
         last = header.first_seq + header.n_events - 1
         if header.schema_id != SNAPSHOT_SCHEMA and self.position.has(source, header.first_seq, last):
             return True
-        if self.position.is_of_earlier_run(source, header.hlc):
+        return self.position.is_of_earlier_run(source, header.hlc)
+
+    def has(self, route: Route[Any], header: Header) -> bool:
+        """Return whether the reader has the events of a frame, as far as its header tells."""
+        if self.has_numbers(route, header):
             return True
         # An output of work that was stored again. Its origin is sealed, so its time has to tell.
         return self.position.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc)
@@ -99,12 +111,8 @@ class Numbering:
         if header.kind is not FrameKind.CHUNK:
             return opened
         self._entries_since_chunk = 0
-        # The metadata of a chunk ends with the name of its batch.
-        key = route.addr.digest, opened.sender.tag, opened.meta[-32:], header.first_seq
         try:
-            whole = self._chunks.add(
-                key, Chunk(opened.meta, opened.payload or b"", bool(header.flags & Flags.LAST))
-            )
+            whole = self._chunks.add(*chunk_of(route, opened))
         except FrameRejected as error:
             # Usually it was stored twice. The other frames of its entry may still be new.
             self._reject(error.reason, route.text)
@@ -152,7 +160,8 @@ class Numbering:
         seen = self._touch(source, header.hlc)
         known = seen.leading(first, last)
         highest = seen.last
-        previous_seq = seen.entry_seq
+        # Events that came from an outbox have no entry.
+        previous_seq = seen.entry_seq or min(highest, 1)
         self.duplicates += known
         if known == header.n_events:
             return None

@@ -12,7 +12,7 @@ from meshfold.core import Address, Route
 from meshfold.core.errors import FrameRejected, KeyMissing
 from meshfold.core.logs import get_logger
 from meshfold.core.model.problems import Problems
-from meshfold.core.model.registry import Action
+from meshfold.core.model.registry import Action, FrameKind
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.sealing import Sealing
@@ -20,14 +20,17 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.store.earlier_keys import EarlierKeys
-from meshfold.mesh.store.entry import is_for_reader
+from meshfold.mesh.store.entry import is_for_reader, unpack
 from meshfold.mesh.store.frames import StoredFrame
-from meshfold.mesh.store.numbering import Numbering
+from meshfold.mesh.store.numbering import Numbering, chunk_of
 from meshfold.mesh.store.proofs import Proofs
+from meshfold.mesh.store.row_log import Row
 from meshfold.mesh.store.schemas import StoredSchemas
 from meshfold.security import Header, Identity, Opened
+from meshfold.security.chunks import Reassembly
 from meshfold.security.epochs import unpack_vector
 from meshfold.security.linked_frames import LinkedFrame
+from meshfold.security.outbox_keys import OutboxKeys
 
 __all__ = ("StoredOpener",)
 
@@ -60,6 +63,8 @@ class StoredOpener:
         earlier_keys: EarlierKeys,
     ) -> None:
         self._me = me
+        #: of this node
+        self.tag = me.identity.tag
         self._trust = trust
         self._sealing = sealing
         self._policy_sync = policy_sync
@@ -80,6 +85,30 @@ class StoredOpener:
     def require(self, action: Action, route: Route[Any]) -> None:
         """:raises GrantDenied: if this node does not have a right"""
         self._trust.require(action, route)
+
+    def may_own(self, route: Route[Any]) -> bool:
+        """Return whether this node may publish on a route."""
+        return self._trust.allows(Action.OWN, route)
+
+    def open_row(self, route: Route[Any], row: Row, action: Action, keys: OutboxKeys) -> Opened | None:
+        """Open the batch in a row of this node's outbox. Return None if it has nothing for a reader with this right.
+
+        :raises KeyMissing: if its key is not here
+        :raises FrameRejected: if it is damaged
+        """
+        payloads = action is not Action.META_READ
+        chunks = None
+        for frame in unpack(row.frames):
+            if is_for_reader(Header.parse(frame), payloads=payloads):
+                opened = self._sealing.opener.open_stored(
+                    route.addr, frame, self._me.identity, route.secrecy, payloads=payloads, key_of=keys.key_of
+                )
+                if opened.header.kind is not FrameKind.CHUNK:
+                    return opened
+                chunks = Reassembly() if chunks is None else chunks
+                if (whole := chunks.add(*chunk_of(route, opened))) is not None:
+                    return Opened(opened.header, opened.sender, *whole)
+        return None
 
     def want_key(self, route: Route[Any]) -> None:
         """Have the key of a route fetched before it is needed, if it has to be asked for by name."""

@@ -11,18 +11,20 @@ import contextlib
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from meshfold.core import Route
 from meshfold.core.errors import StoreUnavailable
 from meshfold.mesh.protocol.store import Declared, Retention
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX, pack
-from meshfold.mesh.store.local_store import LocalStore, OutboxTotals
+from meshfold.mesh.store.local_rows import LocalRows
+from meshfold.mesh.store.local_store import OutboxTotals
 from meshfold.mesh.store.row_log import Row
 from meshfold.security.linked_frames import link_to
 
-__all__ = ("BrokerReceipt", "Outbox")
+__all__ = ("BrokerReceipt", "Outbox", "load_rows", "longest_age_s")
 
 #: Bytes of unsent rows that are also kept in memory.
 RECENT_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -52,20 +54,34 @@ class _Progress(msgspec.Struct):
     stamp: int = 0
 
 
+def longest_age_s(retention: Retention, declared: Declared | None) -> float | None:
+    """Return how long the broker keeps a route. The voters may keep it longer than its writer has asked."""
+    return retention.longest((declared and declared.retention) or retention).age_s
+
+
+async def load_rows(rows: LocalRows, retention: Retention) -> None:
+    """Make an outbox readable before a writer has opened it. Raises as `LocalStore`."""
+    await rows.load()
+    if (note := await rows.store.note(f"outbox/{rows.name}")) and not rows.confirmed:
+        progress = msgspec.msgpack.decode(note, type=_Progress)
+        rows.confirmed = progress.confirmed
+        rows.age_s = longest_age_s(retention, progress.declared)
+
+
 class Outbox:
     """The rows of a route, numbered from 1 over all runs of the node. Calls raise as those of `LocalStore`.
 
     :param send_early: send rows while they are being written, and not after that
     """
 
-    def __init__(self, store: LocalStore, route: str, limit_bytes: int, *, send_early: bool) -> None:
-        self._store = store
+    def __init__(self, rows: LocalRows, route: Route[Any], limit_bytes: int, *, send_early: bool) -> None:
+        self.rows = rows
         self._route = route
         self.limit_bytes = limit_bytes
         self._send_early = send_early
         self.is_open = False
-        #: the last row that was added, is on the disk, and was confirmed
-        self.last = self.written = self.confirmed = 0
+        #: the last row that was added, and that was confirmed
+        self.last = self.confirmed = 0
         self.receipts: deque[BrokerReceipt] = deque()
         #: the generation of the stream that has the confirmed rows
         self.declared: Declared | None = None
@@ -82,19 +98,30 @@ class Outbox:
         #: called by `notify`
         self.on_change: Callable[[], None] = lambda: None
 
+    @property
+    def written(self) -> int:
+        """The last row that is on the disk. Setting it wakes the consumers of this node."""
+        return self.rows.written if self.is_open else 0
+
+    @written.setter
+    def written(self, number: int) -> None:
+        self.rows.set_written(number)
+
     async def open(self) -> None:
         """Continue where the last run stopped."""
-        if note := await self._store.note(f"outbox/{self._route}"):
+        await self.rows.load()
+        if note := await self.rows.store.note(f"outbox/{self.rows.name}"):
             self._saved = self._noted = msgspec.msgpack.decode(note, type=_Progress)
         progress = self._saved
         self.declared = progress.declared
         self.confirmed = progress.confirmed
         self.receipts = deque(progress.receipts)
-        last, self.events, self.size_bytes = await self._store.totals(self._route)
-        newest = await self._store.rows(self._route, last - 1, 1)
+        last, self.events, self.size_bytes, _ = await self.rows.store.totals(self.rows.name)
+        newest = await self.rows.store.rows(self.rows.name, last - 1, 1)
         # A row has only the milliseconds of its timestamp.
         self.stamp = max([progress.stamp, *((row.at_ms << 16) + 0xFFFF for row in newest)])
-        self.last = self.written = max(last, self.sent)
+        self.last = max(last, self.sent)
+        self.rows.reopen(self.last, is_empty=not self.size_bytes)
         self.is_open = True
         self.notify()
 
@@ -103,16 +130,16 @@ class Outbox:
 
         :param may_wait: until something else is written. It does not if the stream is new, or only this has the last timestamp
         """
-        key = f"outbox/{self._route}"
+        key = f"outbox/{self.rows.name}"
         receipts = list(islice(self.receipts, RECEIPTS_SAVED_MAX))
         progress = _Progress(self.declared, self.confirmed, receipts, self.stamp)
         is_little = self.confirmed - self._noted.confirmed <= UNSAVED_ROWS_MAX
         if may_wait and is_little and self.size_bytes and self.declared == self._saved.declared:
             if progress != self._noted:
-                self._store.note_late(key, msgspec.msgpack.encode(progress))
-            await self._store.write_overdue()
+                self.rows.store.note_late(key, msgspec.msgpack.encode(progress))
+            await self.rows.store.write_overdue()
         elif progress != self._saved or progress != self._noted:
-            await self._store.write((), {key: msgspec.msgpack.encode(progress)})
+            await self.rows.store.write((), {key: msgspec.msgpack.encode(progress)})
             self._saved = progress
         self._noted = progress
 
@@ -146,6 +173,7 @@ class Outbox:
 
     def notify(self) -> None:
         """Wake those calls of `until` whose conditions are true."""
+        self.rows.confirmed = self.confirmed if self.is_open else self.rows.confirmed
         self.on_change()
         for woken, condition in self._waiting.items():
             if not woken.done() and condition():
@@ -165,9 +193,10 @@ class Outbox:
         """Number a batch. The caller writes the row, and then sets `written`."""
         self.last += 1
         self.link = link_to(frames[-1])
-        row = Row(self._route, self.last, at_ms, events, pack(frames))
+        row = Row(self.rows.name, self.last, at_ms, events, pack(frames))
         self.events += events
         self.size_bytes += len(row.frames)
+        self.rows.add(row, self._route)
         self._recent.append(row)
         self._recent_bytes += len(row.frames)
         self._drop_recent()
@@ -188,7 +217,7 @@ class Outbox:
         source = (
             self._recent
             if self._is_recent(after + 1)
-            else await self._store.rows(self._route, after, size_bytes)
+            else await self.rows.store.rows(self.rows.name, after, size_bytes)
         )
         rows = list[Row]()
         size = 0
@@ -210,7 +239,7 @@ class Outbox:
         with contextlib.suppress(TimeoutError, StoreUnavailable):
             async with asyncio.timeout(REPLACE_S):
                 await self.until(lambda: self.written >= rows[-1].number)
-                await self._store.replace(rows)
+                await self.rows.replace(rows)
 
     async def evict(self, retention: Retention, now_ms: int, *, may_wait: bool = False) -> None:
         """Delete confirmed rows that the broker need not keep any more, or that take the space for new ones.
@@ -222,13 +251,18 @@ class Outbox:
             self.confirmed, self.events - (retention.events or self.events), self.size_bytes - size_bytes
         )
         before_ms = 0 if retention.age_s is None else now_ms - int(retention.age_s * 1000)
-        self._evicted(await self._store.evict(self._route, excess, before_ms, may_wait=may_wait))
+        self._evicted(await self.rows.store.evict(self.rows.name, excess, before_ms, may_wait=may_wait))
 
     async def evict_up_to(self, number: int) -> None:
         """Delete rows that a confirmed snapshot replaces."""
-        self._evicted(await self._store.evict(self._route, OutboxTotals(number, 0, self.size_bytes), 0))
+        self._evicted(
+            await self.rows.store.evict(self.rows.name, OutboxTotals(number, 0, self.size_bytes), 0)
+        )
 
     def _evicted(self, gone: OutboxTotals) -> None:
         self.events -= gone.events
         self.size_bytes -= gone.size_bytes
+        self.rows.note_evicted(gone)
+        if gone.last and not self.size_bytes:
+            self.rows.release(gone.last)
         self.notify()

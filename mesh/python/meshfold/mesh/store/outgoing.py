@@ -281,8 +281,11 @@ class DurableShare(Bridge):
             if self._queue.sealed_seq >= waiter.seq and outbox.is_open:
                 waiter.row = outbox.last
         row = waiter.row
-        arrived = row is not None and outbox.written >= row and (not sending or outbox.sent >= row)
-        if arrived and self._acknowledged.get(waiter.level, waiter.seq) >= waiter.seq:
+        is_acknowledged = self._acknowledged.get(waiter.level, waiter.seq) >= waiter.seq
+        # A consumer on this node has the events without the broker.
+        needs_broker = sending and not (waiter.level == "stored" and is_acknowledged)
+        arrived = row is not None and outbox.written >= row and (not needs_broker or outbox.sent >= row)
+        if arrived and is_acknowledged:
             return True
         if error := self._error(sending and not arrived):
             raise error.with_traceback(None)

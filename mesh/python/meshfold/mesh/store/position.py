@@ -15,7 +15,7 @@ from meshfold.core.errors import DecodeError
 from meshfold.mesh.member.route_claims import parse_address
 from meshfold.mesh.protocol.store import Anchor, RouteState
 
-__all__ = ("SOURCES_MAX", "TIMES", "Passed", "Position", "Seen", "Unfinished")
+__all__ = ("EARLIER_RUNS", "SOURCES_MAX", "TIMES", "Passed", "Position", "Seen", "Unfinished")
 
 #: Incarnations that a position remembers. Beyond that it forgets the one that has been silent longest.
 SOURCES_MAX: Final = 4096
@@ -123,7 +123,7 @@ class Unfinished(NamedTuple):
     source: bytes
     first: int
     last: int
-    #: the entry that has them
+    #: the entry that has them; 0 if they came from an outbox
     entry_seq: int
 
 
@@ -144,6 +144,10 @@ class Position(msgspec.Struct, array_like=True):
     again: list[tuple[bytes, int, int]] = []
     #: by address: the key epochs of the first frame that was opened
     first_keys: dict[str, bytes] = {}
+    #: by the name of an outbox of the reader's node: the last row that was read, and when it was written in ms
+    rows: dict[str, tuple[int, int]] = {}
+    #: by address: the events that were read from outboxes, and that `passed` does not count yet
+    ahead: dict[str, int] = {}
 
     def has(self, source: bytes, first: int, last: int) -> bool:
         """Return whether the reader has all these numbers of a source."""
@@ -195,7 +199,13 @@ class Position(msgspec.Struct, array_like=True):
             sources[source] = sources.get(source, Seen([(1, lacking[-1][1])])).without(lacking)
         again = [(tag, seq, count) for (tag, seq), count in entries.items()] + self.again
         return msgspec.structs.replace(
-            self, anchor=anchor, sources=sources, passed=dict(self.passed), again=again
+            self,
+            anchor=anchor,
+            sources=sources,
+            passed=dict(self.passed),
+            again=again,
+            rows=dict(self.rows),
+            ahead=dict(self.ahead),
         )
 
     def finished(self, route: Route[Any]) -> Passed | None:
@@ -207,7 +217,8 @@ class Position(msgspec.Struct, array_like=True):
             passed = _sum_of([self.passed[address.text] for address in addresses])
         tags = {address.tag for address in addresses}
         again = sum(count for tag, _, count in self.again if tag in tags)
-        return passed and msgspec.structs.replace(passed, events=max(0, passed.events - again))
+        ahead = sum(self.ahead.get(address.text, 0) for address in addresses)
+        return passed and msgspec.structs.replace(passed, events=max(0, passed.events + ahead - again))
 
     def behind(self, route: Route[Any], state: RouteState) -> int | None:
         """Return how many events of a route were stored behind this position, also expired ones. None if that is not known."""

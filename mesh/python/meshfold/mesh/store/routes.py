@@ -100,6 +100,7 @@ class DurableRoutes:
         # The readers close first, and then what they have caused is stored.
         for table in (self._shares, self._reads, self._merges):
             scope.defer(partial(_close_together, table))
+        log.on_acknowledged(self._note_acknowledged)
         handlers.serve(DURABLE_ACKNOWLEDGE, self._acknowledge)
         NamedReaders(trust.book, records.audit, handlers, self._named_readers)
 
@@ -338,9 +339,13 @@ class DurableRoutes:
         allowed = carries(book.grants_of(sender.tag), address.text) or (
             query.level == "stored" and book.probe(sender.tag, Action.PAYLOAD_OPEN, address).allowed
         )
-        if allowed and query.route in self._shares and query.incarnation == self._me.graph.incarnation:
-            self._shares[query.route].acknowledged(query.level, query.seq, query.snapshot)
+        if allowed:
+            self._note_acknowledged(query)
         return NOTHING
+
+    def _note_acknowledged(self, query: Acknowledge) -> None:
+        if query.route in self._shares and query.incarnation == self._me.graph.incarnation:
+            self._shares[query.route].acknowledged(query.level, query.seq, query.snapshot)
 
 
 async def _close_together(bridges: Mapping[str, Bridge]) -> None:

@@ -5,12 +5,12 @@ Invariant: a run has what its frames would have given one by one. Whatever is un
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from meshfold._native import join_batches
 from meshfold.core.errors import DecodeError, FrameRejected, KeyMissing
 from meshfold.mesh.live.batch import Batch
-from meshfold.mesh.store.frames import StoredFrame, StoredFrames
+from meshfold.mesh.store.frames import StoredFrame
 from meshfold.mesh.store.opening import StoredOpener
 from meshfold.security import Opened
 from meshfold.security.frame import Flags
@@ -32,6 +32,10 @@ class Run(NamedTuple):
     description: bytes
 
 
+class _Upcoming(Protocol):
+    def look_ahead(self, last: StoredFrame, frames_max: int, bytes_max: int) -> list[StoredFrame]: ...
+
+
 class _Last(NamedTuple):
     frame: StoredFrame
     opened: Opened
@@ -41,7 +45,7 @@ class _Last(NamedTuple):
 class Runs:
     """Finds the runs of one reader."""
 
-    def __init__(self, opener: StoredOpener, frames: StoredFrames) -> None:
+    def __init__(self, opener: StoredOpener, frames: _Upcoming) -> None:
         self._opener = opener
         self._frames = frames
         self._last: _Last | None = None

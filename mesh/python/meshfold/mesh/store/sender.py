@@ -196,6 +196,7 @@ class OutboxSender:
     async def _store(self, rows: list[Row], declared: Declared) -> list[tuple[int, bytes]]:
         if outdated := self._log.current_keys.outdated(self._route, rows, self._stored):
             rows = await self._reseal(rows, outdated)
+        self._outbox.rows.note_sent(rows[0])
         entries = _entries(rows)
         if len(entries) > 1:
             # Else each attempt at the quota would fill the room that has become free with the first part.

@@ -21,7 +21,7 @@ from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.entry import EntryHeader, Sealable
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
-from meshfold.mesh.store.outbox import Outbox
+from meshfold.mesh.store.outbox import Outbox, longest_age_s
 from meshfold.mesh.store.row_log import Row
 from meshfold.mesh.store.sender import OutboxSender
 
@@ -67,7 +67,8 @@ class RouteWriter:
         self.staged: list[Row] = []
         #: the events that were queued in this run
         self.events = 0
-        self.outbox = Outbox(committer.store, key, options.outbox_bytes, send_early=send_early and not in_cut)
+        rows = log.outboxes.get(committer.store, key, route.addr)
+        self.outbox = Outbox(rows, route, options.outbox_bytes, send_early=send_early and not in_cut)
         self.sender = OutboxSender(log, route, me.identity.tag, self.outbox, self.declare, self._evict)
 
     async def declare(self) -> Declared:
@@ -139,7 +140,10 @@ class RouteWriter:
         return error if error and (not error.retryable or error.fields.get("because") == "full") else None
 
     def start(self, each_round: Callable[[], Awaitable[object]] | None = None) -> None:
-        """Send, confirm and evict the rows of the open outbox, until the scope closes."""
+        """Send, confirm and evict the rows of the open outbox, until the scope closes. This node's consumers read them, too."""
+        self._note_retention()
+        if self._options.contract != "latest":
+            self._log.outboxes.offer(self.outbox.rows)
         self._scope.spawn("sending", self.sender.run())
         self._scope.spawn("confirming", self._maintain(each_round))
 
@@ -170,6 +174,11 @@ class RouteWriter:
         """Delete the rows that are no longer needed, and save the progress. Raises as `LocalStore`."""
         await self._evict(may_wait=True)
         await self.outbox.save(may_wait=True)
+        self._note_retention()
+        await self.outbox.rows.tidy(is_owner=self._log.opener.may_own(self.route))
+
+    def _note_retention(self) -> None:
+        self.outbox.rows.age_s = longest_age_s(self._options.retention, self.outbox.declared)
 
     async def _evict(self, *, may_wait: bool = False) -> None:
         if self._options.contract != "latest":

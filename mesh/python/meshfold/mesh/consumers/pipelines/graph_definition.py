@@ -68,7 +68,7 @@ class GraphDefinition(TaskDefinition):
         )
         seeking = None if head.position or spec.start is None else Seeking.of(spec.start)
         position = head.position_in(spec.inputs, 0 if spec.start is None else spec.start.since_ns)
-        async with graph.graph, context.log.follow(spec.inputs, position) as follower:
+        async with graph.graph, context.log.follow(spec.inputs, position, own=False) as follower:
             inputs = TaskInputs(context, follower, graph, seeking)
             steps = StepRunner(
                 context.scope, context.turns, graph, inputs, self._judge_trial(head, checkpoints)

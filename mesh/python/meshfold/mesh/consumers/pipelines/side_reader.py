@@ -76,7 +76,7 @@ class SideReader:
         self._routes = routes
         if routes:
             since_ns = min(inbox.stored_ns, *map(self._graph.side_inputs.since_ns, routes))
-            self._follower = self._log.follow((*routes, inbox.route), Position(since_ns=since_ns))
+            self._follower = self._log.follow((*routes, inbox.route), Position(since_ns=since_ns), own=False)
 
     async def _add_pieces(self, batch: Batch, stored: StoredSpan) -> None:
         side_inputs = self._graph.side_inputs
