@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from meshfold.core import Schema
-from meshfold.core.errors import MeshfoldError, NotLeader, WiringError
+from meshfold.core import Route, Schema
+from meshfold.core.errors import NotLeader, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.consumers.dead_letters import Letter
@@ -33,7 +33,6 @@ from meshfold.security import GrantBook, Identity
 __all__ = ("TaskServer",)
 
 SHOWN_MAX: Final = 20
-VALUE_CHARS_MAX: Final = 2000
 
 
 class TaskServer:
@@ -63,7 +62,7 @@ class TaskServer:
     async def _show(self, sender: Identity, asked: ShowTask) -> TaskSnapshot:
         runner = self._running(sender, asked.work, asked.task)
         behind = runner.inputs.behind(await runner.inputs.stored())
-        letters = runner.state.dead.newest(SHOWN_MAX, asked.event)
+        letters = runner.state.dead.find(None if asked.event is None else [asked.event])[-SHOWN_MAX:]
         return TaskSnapshot(
             work=asked.work,
             task=asked.task,
@@ -72,19 +71,19 @@ class TaskServer:
             counters=runner.counters,
             dead=len(runner.state.dead),
             dead_letters=[
-                self._shown(sender, letter, with_value=asked.event is not None) for letter in letters
+                self._shown(sender, runner, letter, with_value=asked.event is not None) for letter in letters
             ],
         )
 
-    def _shown(self, sender: Identity, letter: Letter, *, with_value: bool) -> DeadEvent:
+    def _shown(self, sender: Identity, runner: GraphRunner, letter: Letter, *, with_value: bool) -> DeadEvent:
         """The message of an exception often has parts of the value, so both need the same grant."""
-        route = letter.event.route
+        route = Route.parse(letter.address, schema=Schema.bytes())
         book = self._book
         may_open = book.allows_any(sender.tag, [Action.PAYLOAD_OPEN], route.addr)
         if not may_open or book.opens_since(sender.tag, Action.PAYLOAD_OPEN, route.addr):
-            return DeadEvent(letter.about.job, route.text, "")
+            return DeadEvent(letter.id, route.text, "")
         return DeadEvent(
-            letter.about.job, route.text, letter.about.reason, _value_of(letter) if with_value else ""
+            letter.id, route.text, letter.reason, runner.state.dead.value_text(letter) if with_value else ""
         )
 
     async def _change_letters(self, sender: Identity, asked: ChangeTaskLetters) -> TaskChanged:
@@ -92,19 +91,17 @@ class TaskServer:
         if asked.task == QUEUE:
             fix = "use `meshfold queue redrive`, `queue cancel` or `queue purge --dead`"
             raise WiringError(f"{asked.work} is a queue", fix=fix, item=asked.work)
-        chosen = None if asked.events is None else set(asked.events)
-
-        def is_chosen(letter: Letter) -> bool:
-            return chosen is None or letter.about.job in chosen
-
         async with runner.changing():
             head = runner.state.head
             if head.command[0] != asked.request:
                 dead = runner.state.dead
+                letters = dead.find(asked.events)
                 if asked.action == "discard":
-                    count = dead.remove(is_chosen)
+                    dead.remove(letters)
                 else:
-                    count = dead.redrive(lambda letter: is_chosen(letter) and _can_be_taken(runner, letter))
+                    letters = [letter for letter in letters if _can_be_taken(runner, letter)]
+                    dead.redrive(letters)
+                count = len(letters)
                 runner.state.counters["discarded" if asked.action == "discard" else "redriven"] += count
                 head.command = asked.request, count
             answer = TaskChanged(head.command[1])
@@ -135,21 +132,13 @@ class TaskServer:
 
 
 def _can_be_taken(runner: GraphRunner, letter: Letter) -> bool:
-    event = letter.event
+    dead = runner.state.dead
+    if (event := dead.event_of(letter)) is None:
+        return False
     known = RouteFinder((*runner.spec.inputs, *runner.spec.routes)).get(event.route.address)
     if event.payload is None or event.route != known:
         return False
     return (
         event.route != runner.spec.name.inbox
-        and not converted_pieces([event], letter.description)[0].unusable
+        and not converted_pieces([event], dead.description_of(letter))[0].unusable
     )
-
-
-def _value_of(letter: Letter) -> str:
-    payload = letter.event.payload
-    if payload is None:
-        return "(too large to be kept)"
-    try:
-        return repr(Schema.from_description(letter.description).decode(payload))[:VALUE_CHARS_MAX]
-    except MeshfoldError:
-        return repr(payload[:VALUE_CHARS_MAX])[:VALUE_CHARS_MAX]

@@ -68,7 +68,7 @@ class DeclaresWork(Declares):
             the other inputs
         :param outputs: the routes to publish to the mesh. None: all that its operators write, except those of the layer `internal`
         :param lease: with failover, the time after which another node takes over from one that has failed, from 0.2 to 60 seconds
-        :param state_bytes: with failover, the limit for one checkpoint with its outputs, 1 to 60 MiB. None: 8 MiB. The broker
+        :param state_bytes: with failover, the limit for one checkpoint with its outputs, 1 to 60 MiB. None: 16 MiB. The broker
             stores up to four times as much
         :param reset_state: drop the saved state of operators that this version has changed. Otherwise the consumer fails, and names them
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs, or with failover `runs` the name

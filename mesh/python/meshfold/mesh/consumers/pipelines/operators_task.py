@@ -24,7 +24,6 @@ from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold.core.logs import get_logger
 from meshfold.mesh.consumers.checkpoints.records import SavedParts
-from meshfold.mesh.consumers.dead_letters import dead_bytes_within
 from meshfold.mesh.consumers.options import ConsumerOptions
 from meshfold.mesh.consumers.pipelines.packed import convert_event, described, split_described
 from meshfold.mesh.consumers.pipelines.program import SavedOperators
@@ -155,7 +154,6 @@ def main_spec(options: ConsumerOptions, wiring: OperatorWiring) -> TaskSpec:
         wiring.routes,
         "a pipeline without partitions",
         options.state_bytes,
-        dead_bytes_within(options.state_bytes),
         start=options.reading(),
     )
 
@@ -201,7 +199,7 @@ class OperatorsTask(Task):
         if failed := take_failed(graph, *source):
             for event in events:
                 if event.seq in failed:
-                    self.bury(event, route.schema.description, failed[event.seq])
+                    self.bury(event, route.schema.description, failed[event.seq], attempts=1)
 
     def late_events(self) -> int:
         """Return how many events its operators have dropped as late since it was made."""

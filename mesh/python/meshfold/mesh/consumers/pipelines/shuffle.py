@@ -36,7 +36,6 @@ from meshfold.core.logs import get_logger
 from meshfold.core.model.route_finder import RouteFinder
 from meshfold.core.operators.expressions import Expr
 from meshfold.mesh.consumers.checkpoints.records import FRAME_BYTES, OutputBatch
-from meshfold.mesh.consumers.dead_letters import dead_bytes_within
 from meshfold.mesh.consumers.options import PARTITIONS_MAX, STATE_BYTES_MAX, ConsumerOptions
 from meshfold.mesh.consumers.pipelines.key_samples import KeySamples
 from meshfold.mesh.consumers.pipelines.operators_task import OperatorsTask, OperatorWiring
@@ -91,7 +90,6 @@ def partitioned_specs(
     side_inputs = tuple(route for route in wiring.inputs if route not in keys)
     # A side input is copied for each partition.
     copies_bytes = COMMIT_BYTES * partitions * bool(side_inputs)
-    dead_bytes = dead_bytes_within(state_bytes)
 
     def specs(declared: int) -> list[TaskSpec]:
         names = [TaskName(name, str(number)) for number in range(declared)]
@@ -103,7 +101,6 @@ def partitioned_specs(
             (),
             _SHAPE,
             min(STATE_BYTES_MAX, state_bytes + copies_bytes),
-            dead_bytes,
             with_idle_partition=partial(specs, declared + 1) if declared < PARTITIONS_MAX else None,
             start=options.reading(),
         )
@@ -119,7 +116,6 @@ def partitioned_specs(
                     wiring.routes,
                     _SHAPE,
                     state_bytes,
-                    dead_bytes,
                     side_inputs=side_inputs,
                     inbox_bytes=STOPPED_WINDOW_BYTES + WINDOW_BYTES + state_bytes,
                 )

@@ -110,9 +110,9 @@ class Task(ABC):
         """Note that all pieces of the last `unpack` are done."""
         return
 
-    def bury(self, event: Event[Any], description: bytes, reason: str) -> None:
+    def bury(self, event: Event[Any], description: bytes, reason: str, attempts: int = 0) -> None:
         """Make a dead letter of an event whose value has the described schema."""
-        self._context.dead.add(event, description, "", reason)
+        self._context.dead.add(event, description, reason, attempts=attempts)
 
     def late_events(self) -> int:
         """Return how many events its operators have dropped as late since it was made."""
@@ -129,7 +129,7 @@ class Task(ABC):
     def gauges(self) -> dict[str, int]:
         """Return figures of the present, for the metrics."""
         dead = self._context.dead
-        return {"dead_letters": len(dead), "dead_letters_full": int(dead.is_full)}
+        return {"dead_letters": dead.events, "dead_letters_full": int(dead.is_full)}
 
     def committed(self, outputs: list[OutputBatch]) -> None:
         """Note that the last `save` was committed with these outputs."""
@@ -167,9 +167,8 @@ class TaskSpec:
     routes: tuple[Route[Any], ...]
     #: the settings that cannot change once there is a state, in words
     shape: str
-    #: limit for the state and the outputs of one commit, and for the dead letters among that
+    #: limit for the state and the outputs of one commit
     state_bytes: int
-    dead_bytes: int
     commit_s: float = COMMIT_S
     #: of a shuffle: returns all tasks of its work with one more partition, which an earlier version may have had
     with_idle_partition: Callable[[], list[TaskSpec]] | None = None

@@ -133,7 +133,9 @@ class TaskGraph:
         )
         self.graph = graph
         self.counters = Counter(head.counters)
-        self.dead = DeadLetters((*spec.inputs, *spec.routes), saved, spec.dead_bytes)
+        self.dead = DeadLetters(
+            (*spec.inputs, *spec.routes), saved, checkpoints.limit_bytes, lambda: clock.now()[0] // 1_000_000
+        )
         self.side_inputs = SideInputs(spec.side_inputs, saved)
         #: bytes for the outputs of one step. A commit is due when they are used, so it has at most twice as many
         self.room_bytes = 0
@@ -186,7 +188,7 @@ class TaskGraph:
         self.task.clear(clearing)
         self.side_inputs.clear()
         if clearing == "all":
-            self.dead.remove(lambda letter: True)
+            self.dead.remove(self.dead.find())
 
     def advance(self) -> float | None:
         """Move the clock to the present. Return the seconds until the next timer."""
@@ -217,7 +219,7 @@ class TaskGraph:
         head.numbers = head.numbers | {route.address: published(self.graph, route) for route in routes}
         return {
             **parts,
-            **self.dead.parts,
+            **self.dead.save(whole=whole),
             **self.side_inputs.parts,
             _HEAD: msgspec.msgpack.encode(head),
         }, outputs

@@ -49,8 +49,9 @@ TOO_LATE: Final = (
 
 
 class _Redriven(NamedTuple):
-    name: str
     letter: Letter
+    event: Event[Any]
+    description: bytes
     #: `Task.late_events` before it was taken
     late_before: int
 
@@ -146,11 +147,14 @@ class TaskInputs:
         :raises WiringError: if an input has snapshots
         """
         self._redriven = None
-        if (redriven := self._graph.dead.next_redriven()) is not None:
-            self._redriven = _Redriven(*redriven, self._graph.task.late_events())
-            letter = self._redriven.letter
-            return converted_pieces([letter.event], letter.description)[0]
-        if self._graph.dead.is_full:
+        dead = self._graph.dead
+        if (letter := next(dead.redriven(), None)) is not None and (
+            event := dead.event_of(letter)
+        ) is not None:
+            description = dead.description_of(letter)
+            self._redriven = _Redriven(letter, event, description, self._graph.task.late_events())
+            return converted_pieces([event], description)[0]
+        if dead.is_full:
             await asyncio.sleep(FULL_S)
             return None
         if self._in_hand is None:
@@ -203,9 +207,9 @@ class TaskInputs:
     def done(self, count: int) -> None:
         """Note that so much of the last piece is done."""
         if (redriven := self._redriven) is not None:
-            self._graph.dead.taken(redriven.name)
             if self._graph.task.late_events() > redriven.late_before:
-                self._graph.task.bury(redriven.letter.event, redriven.letter.description, TOO_LATE)
+                self._graph.task.bury(redriven.event, redriven.description, TOO_LATE)
+            self._graph.dead.remove([redriven.letter])
         elif self._side_reader.pieces:
             self._side_reader.done(count)
         elif (in_hand := self._in_hand) is not None:
@@ -250,10 +254,10 @@ class TaskInputs:
             raise incomplete_input(route)
         try:
             pieces = await self._converted(batch)
-        except DecodeError:
+        except DecodeError as error:
             self._reject("batch", route.text)
-            self._graph.counters["refused"] += batch.count
-            self._account(batch, None)
+            self._graph.dead.add_undecodable(batch, error.what)
+            self._account(batch, batch.count - batch.seen)
             return []
         unpacked = [
             part
@@ -278,8 +282,8 @@ class TaskInputs:
             return [Piece(events, error.what, batch.description)]
         return converted_pieces(events, batch.description, convert)
 
-    def _account(self, batch: Batch, unusable: int | None) -> None:
-        """Count a batch, and what is missing before it. `unusable` is None if it is no batch at all."""
+    def _account(self, batch: Batch, unusable: int) -> None:
+        """Count a batch, and what is missing before it."""
         accounts = self._accounts[self._routes.given(batch.route)]
         account = accounts.of(batch)
         new = batch.count - batch.seen
@@ -289,9 +293,6 @@ class TaskInputs:
         if batch.late:
             self._graph.counters["recovered"] += new
             account.drop("link_loss", -new)
-        if unusable is None:
-            account.drop("link_loss", new)
-            return
         account.drop("dead_letter", unusable)
         account.offered += new - unusable
         account.delivered += new - unusable

@@ -21,7 +21,7 @@ from meshfold.core import Event, Route
 from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError, WouldBlock
 from meshfold.core.flow.mailbox import GroupSnapshot
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch
-from meshfold.mesh.consumers.dead_letters import DEAD_BYTES_MAX, Letter
+from meshfold.mesh.consumers.dead_letters import Letter
 from meshfold.mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
 from meshfold.mesh.consumers.queues.answers import QueueAnswers
 from meshfold.mesh.consumers.queues.cancellations import Cancellations
@@ -33,6 +33,7 @@ from meshfold.mesh.protocol.queues import (
     JOB_BYTES_MAX,
     REASON_CHARS_MAX,
     TASK,
+    DeadJob,
     JobLease,
     Leased,
     LeaseQuery,
@@ -68,7 +69,6 @@ def queue_spec(settings: QueueSettings) -> TaskSpec:
         (),
         f"a queue of {settings.jobs.text} with {given.delivery_mode} and {given.ordering_policy}",
         settings.state_bytes,
-        DEAD_BYTES_MAX,
         commit_s=0.0,
     )
 
@@ -92,6 +92,8 @@ class QueueTask(Task):
         self._answers = QueueAnswers(context.saved)
         self._cancellations = Cancellations(context.saved)
         self._changes = 0, False
+        #: by job and group: the attempt in which it was rejected, until it is a dead letter
+        self._rejected: dict[tuple[str, str], int] = {}
         self._expired = self._result_bytes = 0
         #: jobs that are read before this time are removed
         self._purge_until = 0
@@ -232,12 +234,13 @@ class QueueTask(Task):
 
     def _bury_poisoned(self) -> None:
         for job, group, reason in self._table.take_poisoned():
-            self._bury(job, group, reason)
+            attempts = self._rejected.pop((job.id, group), self.settings.attempts_max)
+            self._bury(job, group, reason, attempts=attempts)
         if (expired := self._table.expired) > self._expired:
             self._counters["expired"] += expired - self._expired
             self._expired = expired
 
-    def bury(self, event: Event[Any], description: bytes, reason: str) -> None:
+    def bury(self, event: Event[Any], description: bytes, reason: str, attempts: int = 0) -> None:
         """Make a dead letter of a job that cannot be read."""
         self._bury(event, "", reason, description or self.settings.jobs.schema.description)
 
@@ -247,10 +250,14 @@ class QueueTask(Task):
             f"{self.settings.name} is a queue", fix="use `meshfold queue purge`", item=self.settings.name
         )
 
-    def _bury(self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None) -> None:
+    def _bury(
+        self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None, attempts: int = 0
+    ) -> None:
         """Make a dead letter. If the job has another schema than the poison route, the copy there has no payload."""
         settings = self.settings
-        self._dead.add(job, other_schema or settings.jobs.schema.description, group, reason)
+        self._dead.add(
+            job, other_schema or settings.jobs.schema.description, reason, attempts=attempts, group=group
+        )
         if settings.poison is not None:
             copy = job if other_schema is None else redact(job)
             derive_all(self._graph, settings.poison, [copy], f"{settings.name} poison: {reason}", ())
@@ -321,7 +328,7 @@ class QueueTask(Task):
         table = self._table
         now = self._now
         rows = table.held(query.group, query.member) if query.incarnation == self._graph.incarnation else []
-        held = {ticket: job for ticket, _, _, job in rows}
+        held = {ticket: (attempt, job) for ticket, attempt, _, job in rows}
         answer = Settled([], [])
         results: list[Event[Any]] = []
         for outcome in query.outcomes:
@@ -332,8 +339,10 @@ class QueueTask(Task):
             if outcome.how == "start":
                 self._members.start([ticket])
                 continue
-            job = held.pop(ticket)
+            attempt, job = held.pop(ticket)
             self._members.end(ticket)
+            if outcome.how == "poison":
+                self._rejected[job.id, query.group] = attempt
             if outcome.how != "ack":
                 self._give_back(outcome, now)
                 continue
@@ -343,6 +352,8 @@ class QueueTask(Task):
             except (DecodeError, SchemaMismatch) as error:
                 # After a takeover by another version, a different worker may still be able to do the job.
                 retryable = isinstance(error, SchemaMismatch)
+                if not retryable:
+                    self._rejected[job.id, query.group] = attempt
                 table.nack(ticket, retryable, f"the result was refused: {error.what[:REASON_CHARS_MAX]}", now)
                 answer.refused.append(ticket)
             else:
@@ -390,21 +401,19 @@ class QueueTask(Task):
             name = self.settings.name
             raise WouldBlock(f"{name} holds more jobs than its capacity", route=name)
 
-        def taken(letter: Letter) -> bool:
-            if jobs is not None and letter.about.job not in jobs:
-                return False
-            try:
-                return self._table.redrive(
-                    letter.about.group,
-                    converted(letter.event, letter.description, self.settings.jobs),
-                    self._now,
-                )
-            except (DecodeError, SchemaMismatch):
-                return False
+        letters = [letter for letter in self._dead.find(jobs) if self._requeue(letter)]
+        self._dead.remove(letters)
+        self._counters["redriven"] += len(letters)
+        return self._answers.remember(request, 0, len(letters))
 
-        count = self._dead.remove(taken)
-        self._counters["redriven"] += count
-        return self._answers.remember(request, 0, count)
+    def _requeue(self, letter: Letter) -> bool:
+        if (job := self._dead.event_of(letter)) is None:
+            return False
+        try:
+            job = converted(job, self._dead.description_of(letter), self.settings.jobs)
+        except (DecodeError, SchemaMismatch):
+            return False
+        return self._table.redrive(letter.group, job, self._now)
 
     def cancel(self, request: str, jobs: Collection[str]) -> int:
         """Remove jobs and dead letters by their ids. Return how many were here. The others are removed when they are read."""
@@ -447,15 +456,9 @@ class QueueTask(Task):
 
     def _remove_dead(self, chosen: Callable[[str], bool]) -> set[str]:
         self._bury_poisoned()
-        removed = set[str]()
-
-        def taken(letter: Letter) -> bool:
-            if chosen(letter.about.job):
-                removed.add(letter.about.job)
-            return letter.about.job in removed
-
-        self._dead.remove(taken)
-        return removed
+        letters = [letter for letter in self._dead.find() if chosen(letter.id)]
+        self._dead.remove(letters)
+        return {letter.id for letter in letters}
 
     def gauges(self) -> dict[str, int]:
         """Return the number of jobs, of dead letters and of consumers."""
@@ -477,6 +480,9 @@ class QueueTask(Task):
             oldest_age=self._table.oldest_age(self._now) / 1e9,
             groups=groups,
             dead=len(self._dead),
-            dead_letters=tuple(letter.about for letter in self._dead.newest(DEAD_SHOWN_MAX)),
+            dead_letters=tuple(
+                DeadJob(letter.id, letter.group, letter.reason)
+                for letter in self._dead.find()[-DEAD_SHOWN_MAX:]
+            ),
             counters=dict(self._counters),
         )

@@ -105,6 +105,11 @@ class QueueSettings:
         return self.descriptor.delivery_mode == "mpmc_replicated"
 
     @property
+    def attempts_max(self) -> int:
+        """How often a job is delivered before it becomes a dead letter."""
+        return (self.descriptor.retry or DEFAULT_RETRY).times + 1
+
+    @property
     def jobs_bytes(self) -> int:
         """The limit for the payloads in the mailbox."""
         return self.descriptor.max_bytes or JOBS_BYTES

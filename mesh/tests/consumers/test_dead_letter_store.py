@@ -1,0 +1,72 @@
+"""The dead-letter store alone: what it saves, and what that costs."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import msgspec
+import pytest
+from meshfold.core import Event, Graph
+from meshfold.mesh.consumers.checkpoints.records import JournalState
+from meshfold.mesh.consumers.dead_letters import DeadLetters
+from simulated_work import NUMBERS
+
+SCHEMA = NUMBERS.schema.description
+
+
+def events(count: int) -> list[Event[Any]]:
+    with Graph() as graph:
+        return [graph.publish(NUMBERS, number) for number in range(count)]
+
+
+def restored(state: JournalState) -> DeadLetters:
+    return DeadLetters([NUMBERS], state.joined(), None, lambda: 1234)
+
+
+def checkpoint(state: JournalState, store: DeadLetters) -> int:
+    """Return the bytes that are written."""
+    record = state.change(0, state.number + 1, store.save(whole=False), [])
+    assert state.apply(record)
+    return len(msgspec.msgpack.encode(record))
+
+
+def test_a_checkpoint_of_a_full_store_has_only_its_changes() -> None:
+    state = JournalState()
+    store = restored(state)
+    *earlier, last = events(10_000)
+    for event in earlier:
+        store.add(event, SCHEMA, "a bug", attempts=4)
+    checkpoint(state, store)
+    assert checkpoint(state, store) < 50
+    store.add(last, SCHEMA, "a bug")
+    store.redrive(store.find([earlier[0].id]))
+    assert store.is_full
+    assert len(state.parts) == 1 and checkpoint(state, store) < 500
+    (letter,) = restored(state).redriven()
+    assert (letter.id, letter.at_ms, letter.attempts, letter.reason) == (earlier[0].id, 1234, 4, "a bug")
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_restored_store_equals_the_saved_one_and_its_size_follows_its_letters(seed: int) -> None:
+    chance = random.Random(seed)
+    some = events(12)
+    state = JournalState()
+    store = restored(state)
+    for _ in range(200):
+        for _ in range(chance.randrange(5)):
+            event = chance.choice(some)
+            action = chance.randrange(4)
+            if action == 0:
+                store.remove(store.find([event.id]))
+            elif action == 1:
+                store.redrive(store.find([event.id]))
+            else:
+                store.add(event, SCHEMA, "a bug", attempts=1, group=chance.choice("ab"))
+        checkpoint(state, store)
+        again = restored(state)
+        assert again.find() == store.find() == again.find([event.id for event in some])
+        assert list(again.redriven()) == list(store.redriven())
+        assert all(again.description_of(letter) == SCHEMA for letter in again.find())
+        assert state.size_bytes <= 2 * (len(SCHEMA) + sum(letter.size_bytes for letter in store.find()))
+        store = chance.choice([store, again])
