@@ -316,3 +316,23 @@ async def test_a_second_writer_and_a_rewind(simulated_mesh: SimulatedMesh) -> No
     await mesh.command("reader rewind edge sum --yes")
     await mesh.advance(10)
     assert handled[4:] == [1, 2, 4, 3] and reader.cursor.note().progress.passed == 4
+
+
+async def test_a_stream_gets_its_own_nodes_events_without_the_broker(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    edge = await mesh.start("edge")
+    await edge.publish(READINGS, 1, until="durable")
+    await mesh.stop("broker")
+    await mesh.advance(1)
+    values: list[int] = []
+
+    async def app(node: Node, stop: asyncio.Event) -> None:
+        async for event in node.stream(READINGS):
+            values.append(event.value)
+            break
+
+    edge = await mesh.restart("edge", app)
+    await mesh.advance(1)
+    await edge.publish(READINGS, 2)
+    await mesh.until(lambda: values, within=5)
+    assert values == [2]
