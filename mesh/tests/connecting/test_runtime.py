@@ -407,13 +407,11 @@ async def test_two_sources_of_one_route_cannot_have_the_same_tag(mesh: LocalMesh
 async def test_what_would_lose_or_repeat_events_is_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("gateway") as node:
         node.sink("taken", Table(), of=NUMBERS)
-        node.read(COUNTS)
         wrong: list[tuple[str, Any, Route[Any], str]] = [
             ("log", Log(), route("gateway/line/live", float), "does not store its events"),
             ("log", Table(), NUMBERS, "is not a source"),
             ("A b", Log(), NUMBERS, "cannot be the name"),
             ("taken", Log(), NUMBERS, "there is a sink taken already"),
-            ("log", Log(), COUNTS, "this node reads"),
         ]
         for name, source, into, error in wrong:
             with pytest.raises(WiringError, match=error):

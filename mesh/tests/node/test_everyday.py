@@ -127,8 +127,6 @@ async def test_a_pipeline_continues_with_its_state_after_a_crash(simulated_mesh:
         await simulated_mesh.restart("office")
     await simulated_mesh.advance(5)
     assert list(totals.blocking(0)) == [1, 3, 7]
-    with pytest.raises(WiringError, match="publish all results again"):
-        shop.pipe(TOTALS).into(LEVEL)
 
 
 @pytest.mark.mesh(rules="")

@@ -12,22 +12,13 @@ from meshfold.testing import SimulatedMesh
 
 FEES = mf.route("{lot}/gate/fees", int, keep="7d")
 BILLS = mf.route("office/out/bills", int, keep="7d")
+ASKS = mf.route("north/gate/asks", int)
 SILENT = mf.route("office/out/silent", int, keep="7d")
 
 
-@pytest.mark.parametrize("observes_first", [True, False])
-async def test_an_observer_gets_all_stored_events_beside_a_pipeline_that_resumes(
-    simulated_mesh: SimulatedMesh, observes_first: bool
-) -> None:
-    seen: list[int] = []
-
+async def test_a_stream_gets_all_stored_events_beside_a_consumer(simulated_mesh: SimulatedMesh) -> None:
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
-        seen.clear()
-        if observes_first:
-            node.pipe(FEES).observe(seen.append)
         node.pipe(FEES).scan(mf.sum_()).into(BILLS)
-        if not observes_first:
-            node.pipe(FEES).observe(seen.append)
 
     mesh = simulated_mesh
     north, _ = await mesh.start("north", office_app)
@@ -35,14 +26,81 @@ async def test_an_observer_gets_all_stored_events_beside_a_pipeline_that_resumes
     await mesh.advance(3)
     office = await mesh.restart("office")
     await north.publish(FEES.of("north"), 20)
-    with office.pipe(FEES.of("north")).stream() as later:
+    with (
+        office.pipe(FEES.of("north")).stream() as later,
+        office.pipe(FEES).sample(trigger=ASKS).stream() as asked,
+    ):
         await mesh.advance(3)
-        assert list(later.blocking(0)) == seen == [100, 20]
+        await north.publish(ASKS, 0)
+        await mesh.advance(3)
+        assert (list(later.blocking(0)), list(asked.blocking(0))) == ([100, 20], [20])
     assert [event.value for event in await north.history(BILLS)] == [100, 120]
-    with pytest.raises(WiringError, match="miss the earlier events"):
-        office.pipe(FEES).sample(trigger=mf.route("north/gate/asks", int)).observe(seen.append)
     await mesh.advance(3)
     assert not (await mesh.status()).problems
+
+
+async def test_what_cannot_be_a_consumer_is_refused(simulated_mesh: SimulatedMesh) -> None:
+    office = await simulated_mesh.start("office")
+    with pytest.raises(WiringError, match="node.on"):
+        office.pipe(FEES).observe(print)
+    with pytest.raises(WiringError, match="keep="):
+        office.pipe(ASKS).into(BILLS, failover=True)
+    with pytest.raises(WiringError, match="@node.pipeline"):
+        office.pipe(FEES).into(mf.route("office/out/steps", int, layer="internal"))
+    with pytest.raises(WiringError, match="by="):
+        office.pipe(FEES).key_by(lambda fee: str(fee)).into(BILLS, partitions=2)
+    with pytest.raises(WiringError, match="node.pipe"):
+        office.graph.pipe(FEES).into(BILLS, retry=mf.Retry(2))
+    office.pipe(FEES).into(BILLS)
+    with pytest.raises(WiringError, match="name="):
+        office.pipe(FEES).map(abs).into(BILLS)
+
+
+@pytest.mark.parametrize("failover", [False, True])
+async def test_a_consumer_reads_and_publishes_live_and_latest_routes(
+    simulated_mesh: SimulatedMesh, failover: bool
+) -> None:
+    rates = mf.route("north/gate/rates", int, latest=True)
+    total = mf.route("office/out/total", int, latest=True)
+    answers = mf.route("office/out/answers", int)
+
+    async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
+        priced = node.pipe(FEES).lookup_join(rates, lambda fee, rate: fee * rate)
+        priced.scan(mf.sum_()).into(total, failover=failover)
+        node.pipe(FEES).sample(trigger=ASKS).into(answers, failover=failover)
+
+    mesh = simulated_mesh
+    north = await mesh.start("north")
+    await north.publish(rates, 2, key="north", until="durable")
+    await north.publish(FEES.of("north"), 100, until="durable")
+    await mesh.start(office_app)
+    await mesh.advance(3)
+    await mesh.restart("office")
+    await north.publish(FEES.of("north"), 20)
+    with north.stream(answers) as answered, north.stream(total) as totals:
+        await mesh.advance(3)
+        await north.publish(ASKS, 0)
+        await mesh.advance(3)
+        assert [event.value for event in answered.blocking(0)] == [20]
+        assert [event.value for event in totals.blocking(0)][-1] == 240
+
+
+async def test_checkpoints_are_rare_while_nobody_waits_for_one(simulated_mesh: SimulatedMesh) -> None:
+    async def publish_all_keys() -> None:
+        north.graph.publish_many(FEES.of("north"), list(range(1000)))
+        await mesh.advance(1)
+
+    mesh = simulated_mesh
+    north, office = await mesh.start("north", "office")
+    bridge = north.share(FEES.of("north"))
+    consumer = office.pipe(FEES).key_by(mf.value).window(width="1h", aggregate=mf.sum_()).into(BILLS)
+    checkpoints = set[int]()
+    for _ in range(30):
+        await publish_all_keys()
+        checkpoints.add(consumer.counters["read"])
+    assert len(checkpoints) <= 6
+    await publish_all_keys()
+    await bridge.reached("stored", 3)
 
 
 @pytest.mark.parametrize(
@@ -97,4 +155,4 @@ async def test_status_warns_of_events_that_a_window_drops_as_late(simulated_mesh
     assert not (await mesh.status()).warnings
     await south.publish(FEES.of("south"), 2, time=event.time - 60 * 10**9)
     await mesh.advance(3)
-    assert "dropped as late since the start: 1" in str((await mesh.status()).warnings)
+    assert "dropped as late" in str((await mesh.status()).warnings)

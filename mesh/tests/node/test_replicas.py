@@ -92,7 +92,7 @@ async def test_one_replica_runs_a_pipeline_and_the_next_continues_with_its_state
     _, office = await mesh.start(shop_app, "office")
     await add_workers(mesh)
     await mesh.start("first", "second")
-    office.pipe(ORDERS).observe(totals.append)
+    office.on(ORDERS, name="totals")(totals.append)
     await office.publish(PRICES, 1, until="stored")
     await mesh.until(lambda: bool(totals))
     (first,) = running
@@ -103,7 +103,7 @@ async def test_one_replica_runs_a_pipeline_and_the_next_continues_with_its_state
     other = running[-1]
     assert other is not first
     private = mf.route("shop/sales/steps", int, layer="internal")
-    other.pipe(PRICES).into(private)
+    other.pipe(mf.route("shop/sales/offers", int)).into(private)
     with pytest.raises(WiringError, match="each replica"):
         other.pipe(private).into(ORDERS)
 

@@ -61,7 +61,8 @@ def _readers(route: mf.Route[str]) -> dict[str, Callable[[mf.Node], object]]:
     return {
         "handles": lambda node: node.on(route, name="save")(len),
         "streams": lambda node: node.stream(route),
-        "pipes": lambda node: node.pipe(route).observe(len),
+        "pipes": lambda node: node.pipe(route).stream(),
+        "computes": lambda node: node.pipe(route).map(len).into(mf.route("computes/out/sizes", int)),
     }
 
 

@@ -122,21 +122,20 @@ async def test_handlers_pipelines_work_history_and_commands_read_one_site_or_all
     of_all = handled(panel, FUEL.at_site("*"))
     of_north = handled(panel, FUEL.at_site("north"))
     totals = handled(panel, TOTALS)
-    doubled: list[int] = []
-    panel.pipe(FUEL.at_site("south")).map(lambda litres: 2 * litres).observe(doubled.append)
+    doubled = panel.pipe(FUEL.at_site("south")).map(lambda litres: 2 * litres).stream()
 
     @office.pipeline("totals", failover=True)
     def add_up(graph: Graph) -> None:
         graph.pipe(FUEL.at_site("*")).scan(lambda total, litres: total + litres, 0).into(TOTALS)
 
-    await centre.until(lambda: len(totals) == len(of_all) == 4 and len(doubled) == len(of_north) == 2)
+    await centre.until(lambda: len(totals) == len(of_all) == 4 and len(of_north) == 2)
     assert sorted((event.site, event.value) for event in of_all) == [
         ("north", 1),
         ("north", 2),
         ("south", 10),
         ("south", 20),
     ]
-    assert ([event.value for event in of_north], doubled) == ([1, 2], [20, 40])
+    assert ([event.value for event in of_north], list(doubled.blocking(0))) == ([1, 2], [20, 40])
     assert {event.key: event.value for event in totals} == {"north": 3, "south": 30}
     history = await panel.history(FUEL.at_site("*"))
     assert sorted(event.value for event in history) == [1, 2, 10, 20] and not history.gaps

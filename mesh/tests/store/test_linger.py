@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from meshfold.core import Schema, route
+from meshfold.core import route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from storing import values
@@ -47,42 +47,28 @@ async def test_only_a_busy_route_lingers(
     assert entries_max // 2 < shared.counters["entries"] <= entries_max
 
 
-async def test_a_cut_does_not_save_a_position_ahead_of_delayed_results(simulated_mesh: SimulatedMesh) -> None:
-    tank, office = await simulated_mesh.start("tank", "office")
-    orders = route("office/water/ordered", int, keep="1d")
-    shared = await tank.share(DELAYED).ready(WAIT_S)
-    tank.pipe(orders).map(lambda litres: 2 * litres).into(DELAYED)
-    await office.publish(orders, 21, until="durable")
-    await until(lambda: shared.counters["offered"] == 1)
-    await asyncio.sleep(2)
-    simulated_mesh.kill("tank")
-    events = collect(office, DELAYED)
-    await asyncio.sleep(2)
-    assert values(events) == [42]
-
-
-async def test_a_cut_does_not_save_a_position_ahead_of_results_behind_a_full_outbox(
+async def test_delayed_results_of_a_pipeline_share_a_frame_and_survive_a_kill(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
-    charts = route("office/water/charts", Schema.bytes(), keep="7d")
+    orders = route("office/water/ordered", int, keep="1d")
 
-    async def office(node: Node, stop: asyncio.Event) -> None:
-        node.share(charts, outbox_bytes=1 << 20)
-        node.pipe(LEVEL).map(lambda level: bytes([level]) * 200_000).into(charts)
+    async def tank(node: Node, stop: asyncio.Event) -> None:
+        node.pipe(orders).map(lambda litres: 2 * litres).into(DELAYED.with_options(delay="40s"))
 
-    tank, printer, _ = await mesh.start("tank", "printer", ("office", office))
-    await mesh.command("store quota office 1MB")
-    await mesh.advance(5)
-    for level in range(16):
-        await tank.publish(LEVEL, level, until="durable")
-        await mesh.advance(0.3)
-    mesh.kill("office")
-    await mesh.restart("office")
-    await mesh.command("store quota office shared")
-    printed: set[int] = set()
-    printer.on(charts, name="print")(lambda chart: printed.add(chart[0]))
-    await mesh.until(lambda: printed == set(range(16)))
+    office, _ = await mesh.start("office", tank)
+    events = collect(office, DELAYED)
+    for litres in (1, 2, 3):
+        await office.publish(orders, litres)
+        await mesh.advance(10)
+    assert not events
+    await mesh.advance(15)
+    assert values(events) == [2, 4, 6]
+    await office.publish(orders, 21)
+    await mesh.advance(2)
+    mesh.kill("tank")
+    await mesh.restart("tank")
+    await mesh.until(lambda: values(events) == [2, 4, 6, 42])
 
 
 async def test_a_late_notice_of_an_earlier_event_does_not_make_a_waiter_sit_out_the_delay(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 
 import meshfold as mf
 import pytest
@@ -93,7 +94,7 @@ async def test_a_rewind_counts_the_events_of_the_present_run(simulated_mesh: Sim
     for value in (100, 20):
         await node.publish(READINGS, value, until="durable")
     await mesh.advance(3)
-    await mesh.command("reader rewind meter pipelines --yes")
+    await mesh.command("consumer rewind meter/line/totals --yes")
     await mesh.advance(3)
     await node.publish(READINGS, 3)
     # A history is sorted by event time.
@@ -122,7 +123,8 @@ async def test_events_of_an_earlier_run_are_not_stored_again_when_they_are_read(
 ) -> None:
     async def observing_meter(node: mf.Node, stop: asyncio.Event) -> None:
         node.share(READINGS)
-        node.pipe(READINGS).observe(seen.append)
+        node.graph.observe(READINGS, lambda event: seen.append(event.value))
+        node.read(READINGS)
 
     seen: list[int] = []
     mesh = simulated_mesh
@@ -158,9 +160,11 @@ async def test_an_event_for_which_a_function_raises_becomes_a_dead_letter(
             await restarted(mesh, kill=True)
     await mesh.advance(20)
     for left in (3, 1):
-        assert [f"dead letters ({left})" in line for line in (await mesh.status()).problems] == [True]
+        assert [
+            re.search(rf"dead letters\W+{left}", line) is not None for line in (await mesh.status()).problems
+        ] == [True]
         refused -= {10, 100} if left == 3 else {10_000}
-        await mesh.command("reader redrive meter pipelines")
+        await mesh.command("consumer redrive meter/line/totals")
         await mesh.advance(2)
     assert sorted(await totals(mesh)) == [1, 1001, 1011, 1111, 11_111]
 
@@ -179,5 +183,4 @@ async def test_a_result_is_not_stored_without_its_event_on_a_route_with_a_delay(
     await mesh.advance(3)
     node = await restarted(mesh, kill=True)
     await node.publish(delayed, 10, until="durable")
-    assert await totals(mesh) == [1, 11]
-    assert [event.value for event in await node.history(delayed)] == [1, 10]
+    assert await totals(mesh) == [event.value for event in await node.history(delayed)] == [10]

@@ -149,7 +149,7 @@ class Graph(Kernel):
 
     # Routes from routes
 
-    def pipe(self, r: Route[T], *, replay_latest: bool = False) -> Pipeline[T]:
+    def pipe(self, r: Route[T], *, replay_latest: bool = False) -> Pipeline[T, Operator]:
         """Begin a pipeline on a route.
 
         Add stages such as `.map(f)`, and end it with `.into(route)`, `.observe(fn)` or `.stream()`.

@@ -142,7 +142,7 @@ class Links:
         over = self.get(link) if isinstance(link, str) else self.register(link)
         require_same_schema(source, sink, "convert with pipe(source).map(...) before it")
         over.require(contract, source)
-        pipe: Pipeline[T] = Pipeline(self._graph, source, label="bridge")
+        pipe: Pipeline[T, Operator] = Pipeline(self._graph, source, label="bridge")
         title = name or f"{over.name}: {source.text} -> {sink.text}"
         return pipe.taint(*over.taints()).into(sink, name=title)
 

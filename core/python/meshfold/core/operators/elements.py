@@ -102,4 +102,6 @@ class RateMatchedSensor(Generic[T]):
         """Install it in a graph. Raises the same errors as `Graph.capacitor`."""
         require_same_schema(self.source, self.sink, "use one schema on both sides")
         stage = capacitor(self.capacity, self.mode, self.demand, immediate=False)
-        return Pipeline[T](graph, self.source, (stage,), replay=True, label="capacitor").into(self.sink)
+        return Pipeline[T, Operator](graph, self.source, (stage,), replay=True, label="capacitor").into(
+            self.sink
+        )

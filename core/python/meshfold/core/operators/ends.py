@@ -1,61 +1,62 @@
-"""`PipelineEnds`: what brings the inputs of a pipeline into its graph, and takes its outputs away. A node does that."""
+"""`PipelineEnds`: what runs a finished pipeline, brings its inputs and takes its outputs away. A node does that."""
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable
-from typing import TypeAlias
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypedDict
 
-from meshfold._native import GraphBase
-from meshfold.core.operators.operator import Installed, Operator, install
+if TYPE_CHECKING:
+    from meshfold._native import GraphBase
+    from meshfold.core.durations import Duration
+    from meshfold.core.model.failure_policy import Retry
+    from meshfold.core.model.route import Route
+    from meshfold.core.operators.expressions import Expr
+    from meshfold.core.operators.operator import Operator
 
-__all__ = ("MovableOperator", "PipelineEnds", "connected")
-
-
-class MovableOperator(Operator):
-    """The operator of a pipeline, which its node may move to another graph."""
-
-    def __init__(self, graph: GraphBase, installed: Installed) -> None:
-        super().__init__(graph, install(graph, installed))
-        self._installed = installed
-        self._moving = threading.Lock()
-        self._first_state: list[bytes] | None = None
-        self.is_removed = False
-        spec = installed.spec
-        read = {row["route"] for row in spec["inputs"]}
-        self.name: str = spec["name"]
-        self.inputs = [route for place, route in enumerate(installed.routes) if place in read]
-        self.outputs = [route for place, route in enumerate(installed.routes) if place not in read]
-
-    def move_to(self, graph: GraphBase) -> None:
-        """Continue in another graph, with the state that it had before its first move. Does nothing once it is closed."""
-        with self._moving:
-            if not self.is_removed:
-                self._first_state = self._first_state or self.checkpoint()
-                super().close()
-                self._edge = install(graph, self._installed)
-                self._graph = graph
-                self.restore(self._first_state)
-
-    def close(self) -> None:
-        """Remove the operator."""
-        with self._moving:
-            self.is_removed = True
-        super().close()
+__all__ = ("ConsumerArguments", "FinishedPipeline", "PipelineEnds")
 
 
-#: Takes the operator of a pipeline that was just installed.
-PipelineEnds: TypeAlias = Callable[[MovableOperator], None]
+class ConsumerArguments(TypedDict, total=False):
+    """The options of a pipeline that is a consumer. `Node.pipeline` describes them."""
+
+    retry: Retry | None
+    since: Literal["first", "last"] | int | datetime | None
+    failover: bool
+    partitions: int | None
+    by: (
+        Expr
+        | Callable[[Any], str | int]
+        | Mapping[Route[Any], Expr | Callable[[Any], str | int] | None]
+        | None
+    )
+    lease: Duration
+    state_bytes: int | None
+    reset_state: bool
 
 
-def connected(graph: GraphBase, installed: Installed, ends: PipelineEnds | None) -> Operator:
-    """Install an operator, and give it to `ends`. It is closed if `ends` raises."""
-    if ends is None:
-        return Operator(graph, install(graph, installed))
-    operator = MovableOperator(graph, installed)
-    try:
-        ends(operator)
-    except BaseException:
-        operator.close()
-        raise
-    return operator
+@dataclass(frozen=True, slots=True)
+class FinishedPipeline:
+    """A pipeline with its end, which can be installed any number of times."""
+
+    #: the name of its operator, and the name that the user has given
+    label: str
+    name: str | None
+    inputs: tuple[Route[Any], ...]
+    #: its sink first, if it has one, and then its side outputs
+    outputs: tuple[Route[Any], ...]
+    #: installs it with an empty state
+    install: Callable[[GraphBase], Operator]
+
+
+class PipelineEnds(Protocol):
+    """Runs the pipelines that were begun with it."""
+
+    def publish(self, pipeline: FinishedPipeline, options: ConsumerArguments) -> Any:
+        """Run a pipeline whose results go to routes. Return its handle."""
+        ...
+
+    def observe(self, pipeline: FinishedPipeline, *, is_stream: bool) -> Operator:
+        """Run a pipeline whose results go to a function, or to a stream."""
+        ...

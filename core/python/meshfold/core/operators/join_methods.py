@@ -9,7 +9,7 @@ from meshfold.core.durations import Duration, EventDuration, event_ns, positive_
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.engine_spec import event_clock
 from meshfold.core.operators.expressions import Expr
-from meshfold.core.operators.stage import Port, Stage, Staged, combined
+from meshfold.core.operators.stage import End, Port, Stage, Staged, combined
 
 if TYPE_CHECKING:
     from meshfold.core.model.route import Route
@@ -50,23 +50,23 @@ class _IntervalOptions(TypedDict, total=False):
     items_max: int
 
 
-class JoinMethods(Staged[T]):
+class JoinMethods(Staged[T, End]):
     """`join_latest`, `lookup_join` and `interval_join`."""
 
     @overload
     def join_latest(
         self, other: Route[A], /, *, combine: None = None, **options: Unpack[_LatestOptions]
-    ) -> Pipeline[tuple[T, A]]: ...
+    ) -> Pipeline[tuple[T, A], End]: ...
 
     @overload
     def join_latest(
         self, other: Route[A], /, *, combine: Callable[[T, A], U], **options: Unpack[_LatestOptions]
-    ) -> Pipeline[U]: ...
+    ) -> Pipeline[U, End]: ...
 
     @overload
     def join_latest(
         self, second: Route[A], third: Route[B], /, *, combine: None = None, **options: Unpack[_LatestOptions]
-    ) -> Pipeline[tuple[T, A, B]]: ...
+    ) -> Pipeline[tuple[T, A, B], End]: ...
 
     @overload
     def join_latest(
@@ -77,7 +77,7 @@ class JoinMethods(Staged[T]):
         *,
         combine: Callable[[T, A, B], U],
         **options: Unpack[_LatestOptions],
-    ) -> Pipeline[U]: ...
+    ) -> Pipeline[U, End]: ...
 
     @overload
     def join_latest(
@@ -89,12 +89,12 @@ class JoinMethods(Staged[T]):
         *others: Route[Any],
         combine: Callable[..., U],
         **options: Unpack[_LatestOptions],
-    ) -> Pipeline[U]: ...
+    ) -> Pipeline[U, End]: ...
 
     @overload
     def join_latest(
         self, *others: Route[Any], combine: Expr | None = None, **options: Unpack[_LatestOptions]
-    ) -> Pipeline[Any]: ...
+    ) -> Pipeline[Any, End]: ...
 
     def join_latest(
         self,
@@ -102,7 +102,7 @@ class JoinMethods(Staged[T]):
         combine: Callable[..., Any] | Expr | None = None,
         partition_by: tuple[Expr, ...] | bool | None = None,
         keys_max: int | None = None,
-    ) -> Pipeline[Any]:
+    ) -> Pipeline[Any, End]:
         """Join with the latest values of other routes. Emits a result when one of them changes and every route has a value.
 
         If one cause changes several routes, there is one result. The latest events of the other routes count from the start. So
@@ -133,7 +133,7 @@ class JoinMethods(Staged[T]):
         *,
         missing: Literal["drop", "wait"] = "drop",
         **options: Unpack[_LookupOptions],
-    ) -> Pipeline[tuple[T, A]]: ...
+    ) -> Pipeline[tuple[T, A], End]: ...
 
     @overload
     def lookup_join(
@@ -143,7 +143,7 @@ class JoinMethods(Staged[T]):
         *,
         missing: Literal["drop", "wait"] = "drop",
         **options: Unpack[_LookupOptions],
-    ) -> Pipeline[U]: ...
+    ) -> Pipeline[U, End]: ...
 
     @overload
     def lookup_join(
@@ -153,7 +153,7 @@ class JoinMethods(Staged[T]):
         *,
         missing: Literal["none"],
         **options: Unpack[_LookupOptions],
-    ) -> Pipeline[tuple[T, A | None]]: ...
+    ) -> Pipeline[tuple[T, A | None], End]: ...
 
     @overload
     def lookup_join(
@@ -163,7 +163,7 @@ class JoinMethods(Staged[T]):
         *,
         missing: Literal["none"],
         **options: Unpack[_LookupOptions],
-    ) -> Pipeline[U]: ...
+    ) -> Pipeline[U, End]: ...
 
     @overload
     def lookup_join(
@@ -173,7 +173,7 @@ class JoinMethods(Staged[T]):
         *,
         missing: Literal["drop", "wait", "none"] = "drop",
         **options: Unpack[_LookupOptions],
-    ) -> Pipeline[Any]: ...
+    ) -> Pipeline[Any, End]: ...
 
     def lookup_join(
         self,
@@ -186,7 +186,7 @@ class JoinMethods(Staged[T]):
         keys_max: int | None = None,
         versioned: bool = True,
         waiting_max: int = 1024,
-    ) -> Pipeline[Any]:
+    ) -> Pipeline[Any, End]:
         """Join each value with the latest value of `right`. An event of `right` alone emits nothing.
 
         >>> operator = graph.pipe(celsius).lookup_join(offset, lambda value, offset: value + offset).into(mirror)
@@ -224,7 +224,7 @@ class JoinMethods(Staged[T]):
         within: EventDuration | None = None,
         combine: None = None,
         **options: Unpack[_IntervalOptions],
-    ) -> Pipeline[tuple[T, A]]: ...
+    ) -> Pipeline[tuple[T, A], End]: ...
 
     @overload
     def interval_join(
@@ -233,7 +233,7 @@ class JoinMethods(Staged[T]):
         within: EventDuration,
         combine: Callable[[T, A], U],
         **options: Unpack[_IntervalOptions],
-    ) -> Pipeline[U]: ...
+    ) -> Pipeline[U, End]: ...
 
     @overload
     def interval_join(
@@ -243,7 +243,7 @@ class JoinMethods(Staged[T]):
         *,
         combine: Callable[[T, A], U],
         **options: Unpack[_IntervalOptions],
-    ) -> Pipeline[U]: ...
+    ) -> Pipeline[U, End]: ...
 
     @overload
     def interval_join(
@@ -252,7 +252,7 @@ class JoinMethods(Staged[T]):
         within: EventDuration | None = None,
         combine: Expr = ...,
         **options: Unpack[_IntervalOptions],
-    ) -> Pipeline[Any]: ...
+    ) -> Pipeline[Any, End]: ...
 
     def interval_join(
         self,
@@ -271,7 +271,7 @@ class JoinMethods(Staged[T]):
         idle: Duration | None = None,
         late: tuple[Route[Any], Route[Any]] | None = None,
         items_max: int = 1 << 20,
-    ) -> Pipeline[Any]:
+    ) -> Pipeline[Any, End]:
         """Join values with equal keys whose event times are at most `within` apart. Each pair is emitted once.
 
         A value is late when it is more than `within + grace` behind the watermark. The watermark is that of `window`, over

@@ -7,23 +7,25 @@ ns, as in events. A duration is a text such as `"5s"`, or a `timedelta`. On the 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, cast, overload
 
 from meshfold._native import refuse_coroutine
 from meshfold.core.concurrency.async_functions import refuse_async
 from meshfold.core.durations import Duration, positive_ns
 from meshfold.core.errors import WiringError
+from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.route import Route, require_same_schema
-from meshfold.core.operators.ends import PipelineEnds, connected
+from meshfold.core.operators.ends import ConsumerArguments, FinishedPipeline, PipelineEnds
 from meshfold.core.operators.engine_spec import (
     EngineSpec,
     literal,
 )
 from meshfold.core.operators.expressions import Aggregate, Expr, field
 from meshfold.core.operators.join_methods import JoinMethods
-from meshfold.core.operators.operator import Installed, Operator
+from meshfold.core.operators.operator import Installed, Operator, install
 from meshfold.core.operators.stage import (
     EachKey,
+    End,
     Port,
     Stage,
     Stateful,
@@ -48,7 +50,7 @@ U = TypeVar("U")
 _CASES_MAX: Final = 16
 
 
-class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
+class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End]):
     """A list of stages on a route, made by `Graph.pipe`. Nothing runs until `into`, `observe`, `stream` or `install` ends it.
 
     Immutable: each method returns a new pipeline, so one beginning can be used for several pipelines.
@@ -95,7 +97,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
                 self._source.text,
             )
 
-    def stage(self, *stages: Stage, label: str | None = None) -> Pipeline[Any]:
+    def stage(self, *stages: Stage, label: str | None = None) -> Pipeline[Any, End]:
         """Append stages. Use it for operators that have no method of their own.
 
         :param label: the label of the operator in listings and diagrams. None: unchanged
@@ -113,17 +115,17 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
     # Single values
 
     @overload
-    def map(self, f: Aggregate[U], *, keys_max: int | None = None) -> Pipeline[U]: ...
+    def map(self, f: Aggregate[U], *, keys_max: int | None = None) -> Pipeline[U, End]: ...
 
     @overload
-    def map(self, f: Expr) -> Pipeline[Any]: ...
+    def map(self, f: Expr) -> Pipeline[Any, End]: ...
 
     @overload
-    def map(self, f: Callable[[T], U]) -> Pipeline[U]: ...
+    def map(self, f: Callable[[T], U]) -> Pipeline[U, End]: ...
 
     def map(
         self, f: Callable[[T], Any] | Expr | Aggregate[Any], *, keys_max: int | None = None
-    ) -> Pipeline[Any]:
+    ) -> Pipeline[Any, End]:
         """Replace each value by the result of a function, an expression or an aggregate.
 
         An aggregate is computed over the last values with the same partition key. Expressions and aggregates run in the
@@ -143,7 +145,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         """
         return self.stage(computed("map", f, "map", keys_max))
 
-    def filter(self, f: Callable[[T], bool] | Expr) -> Pipeline[T]:
+    def filter(self, f: Callable[[T], bool] | Expr) -> Pipeline[T, End]:
         """Keep the values for which `f(value)` is true, and discard the others.
 
         If `f` raises, the value is discarded and the failure counted.
@@ -158,7 +160,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
             return self.stage(Stage("with_key"), passed, computed("map", field(1), "map"))
         return self.stage(computed("filter", f, "filter"))
 
-    def flat_map(self, f: Callable[[T], Iterable[U]]) -> Pipeline[U]:
+    def flat_map(self, f: Callable[[T], Iterable[U]]) -> Pipeline[U, End]:
         """Replace each value by the items of `f(value)`, in order.
 
         >>> with graph.pipe(alarm).flat_map(str.split).stream() as words:
@@ -168,7 +170,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         """
         return self.stage(Stage("foreign", {"way": "flat_map"}, function=f))
 
-    def key_by(self, f: Callable[[T], Hashable] | Expr) -> Pipeline[T]:
+    def key_by(self, f: Callable[[T], Hashable] | Expr) -> Pipeline[T, End]:
         """Set the partition key of each event. Later stages keep separate state for each key, and join by it.
 
         >>> parity = graph.pipe(ticks).key_by(lambda tick: "odd" if tick % 2 else "even")
@@ -179,7 +181,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         """
         return self.stage(computed("key", f, "key"))
 
-    def distinct(self, *, keys_max: int | None = None) -> Pipeline[T]:
+    def distinct(self, *, keys_max: int | None = None) -> Pipeline[T, End]:
         """Discard a value that equals the previous one with the same partition key.
 
         Discarded values are counted as `coalesced`.
@@ -194,7 +196,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         """
         return self.stage(Stage("distinct", {"keys_max": keys_max}))
 
-    def coalesce_latest(self, window: Duration) -> Pipeline[T]:
+    def coalesce_latest(self, window: Duration) -> Pipeline[T, End]:
         """Collect values for `window` after the first one of a key, then emit only the newest.
 
         The others are counted as `coalesced`, and the emitted value is tainted DELIVERY_COALESCED.
@@ -203,7 +205,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         """
         return self.stage(Stage("coalesce", {"ns": positive_ns(window, "window")}))
 
-    def hysteresis(self, low: float, high: float, *, of: Expr | None = None) -> Pipeline[bool]:
+    def hysteresis(self, low: float, high: float, *, of: Expr | None = None) -> Pipeline[bool, End]:
         """Turn numbers into a bool that becomes true at `high` and false at `low`. Emits the first state and each change.
 
         >>> with graph.pipe(celsius).hysteresis(low=80.0, high=90.0).stream() as hot:
@@ -217,7 +219,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         config = {"low": low, "high": high, "of": None if of is None else of.form}
         return self.stage(Stage("hysteresis", config))
 
-    def do_action(self, f: Callable[[T], Any]) -> Pipeline[T]:
+    def do_action(self, f: Callable[[T], Any]) -> Pipeline[T, End]:
         """Call `f` with each value and pass the value on unchanged. The return value of `f` is ignored.
 
         If `f` raises or returns a coroutine, the value is discarded and the failure counted.
@@ -238,7 +240,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         vars(act)["passes_value"] = True
         return self.stage(computed("map", act, "map"))
 
-    def taint(self, *taints: str) -> Pipeline[T]:
+    def taint(self, *taints: str) -> Pipeline[T, End]:
         """Add taints to every event that passes.
 
         :raises WiringError: when the pipeline is installed, for an unknown taint
@@ -247,7 +249,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
 
     # Beginning, end and selection
 
-    def start_with(self, *values: bool | float | str | bytes) -> Pipeline[T]:
+    def start_with(self, *values: bool | float | str | bytes) -> Pipeline[T, End]:
         """Emit these values before any other. They have no parents.
 
         They are emitted with the next event of the graph, when a route is read, or one second after installation, whichever
@@ -264,7 +266,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         """
         return self.stage(Stage("start_with", {"values": [literal(value) for value in values]}))
 
-    def take(self, count: int) -> Pipeline[T]:
+    def take(self, count: int) -> Pipeline[T, End]:
         """Pass the first `count` values of each key, and discard the rest.
 
         >>> with graph.pipe(ticks).take(2).stream() as values:
@@ -279,11 +281,11 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
             raise WiringError(f"take() cannot pass {count} values", fix="use at least 0", item="take")
         return self.stage(Stage("take", {"count": count}))
 
-    def take_until(self, end: Route[Any]) -> Pipeline[T]:
+    def take_until(self, end: Route[Any]) -> Pipeline[T, End]:
         """Pass values until the first event of `end`."""
         return self.stage(Stage("take", ports=(Port(1, end),)))
 
-    def switch(self, cases: Mapping[Any, Route[U]], *, replay_latest: bool = False) -> Pipeline[U]:
+    def switch(self, cases: Mapping[Any, Route[U]], *, replay_latest: bool = False) -> Pipeline[U, End]:
         """Select a route by each value, and emit the values of the selected route.
 
         A value without a case deselects all routes. The event that selected the route is a parent of every emitted event, and
@@ -310,7 +312,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
 
     # Rate
 
-    def debounce(self, seconds: Duration) -> Pipeline[T]:
+    def debounce(self, seconds: Duration) -> Pipeline[T, End]:
         """Emit the newest value of a key after `seconds` without another one. Values that it replaces are counted as `sampled`.
 
         >>> clock = ManualClock()
@@ -329,7 +331,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         """
         return self.stage(Stage("debounce", {"ns": positive_ns(seconds, "debounce")}))
 
-    def silent_for(self, duration: Duration) -> Pipeline[T]:
+    def silent_for(self, duration: Duration) -> Pipeline[T, End]:
         """Emit the last value of a key when the key has had no other for `duration`, by the clock of the graph.
 
         There is one result for each silence. It has the key, and the time at which the duration was over. A key that has never
@@ -352,7 +354,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         """
         return self.stage(Stage("silent_for", {"ns": positive_ns(duration, "silent_for")}))
 
-    def throttle(self, seconds: Duration) -> Pipeline[T]:
+    def throttle(self, seconds: Duration) -> Pipeline[T, End]:
         """Pass a value, then discard further values of its key for `seconds`. Discarded values are counted as `sampled`.
 
         >>> with graph.pipe(celsius).throttle(60.0).stream() as values:
@@ -365,7 +367,9 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         """
         return self.stage(Stage("throttle", {"ns": positive_ns(seconds, "throttle")}))
 
-    def sample(self, seconds: Duration | None = None, *, trigger: Route[Any] | None = None) -> Pipeline[T]:
+    def sample(
+        self, seconds: Duration | None = None, *, trigger: Route[Any] | None = None
+    ) -> Pipeline[T, End]:
         """Emit the newest value of each key at every multiple of `seconds`, or at each event of `trigger`, but only once.
 
         >>> operator = graph.pipe(celsius).sample(trigger=ask).into(mirror)
@@ -386,7 +390,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
 
     # Order, duplicates and repair
 
-    def dedupe(self, *, ids_max: int = 65_536) -> Pipeline[T]:
+    def dedupe(self, *, ids_max: int = 65_536) -> Pipeline[T, End]:
         """Pass each event once, by its id, and clear the taint DELIVERY_DUPLICATED.
 
         :param ids_max: the number of event ids that are remembered
@@ -395,7 +399,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
 
     def resequence(
         self, *, capacity: int = 1024, wait: Duration | None = None, late: Route[T] | None = None
-    ) -> Pipeline[T]:
+    ) -> Pipeline[T, End]:
         """Restore the order of event numbers for each producer.
 
         Where a number is missing, later events wait until `capacity` events are held or `wait` has passed. An event
@@ -418,7 +422,7 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         proof: str,
         by: str,
         using: Callable[[T], Any] | Expr | None = None,
-    ) -> Pipeline[Any]:
+    ) -> Pipeline[Any, End]:
         """Clear taints of one domain because of a proof. Each repaired event records the proof in its `guards`.
 
         :param domain: the domain of the taints, such as `time` or `order`
@@ -435,8 +439,10 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
 
     # Ends
 
-    def into(self, sink: Route[T], *, name: str | None = None) -> Operator:
-        """Install the pipeline and publish its results on `sink`. Return the operator; closing it removes the pipeline.
+    def into(self, sink: Route[T], *, name: str | None = None, **options: Unpack[ConsumerArguments]) -> End:
+        """Install the pipeline and publish its results on `sink`. Return its handle; closing that removes the pipeline.
+
+        The handle is an `Operator` in a graph, and a `Consumer` on a node (see `Node.pipe`).
 
         Each result has the events that caused it as parents, continues their trace and inherits their taints.
 
@@ -446,10 +452,13 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         True
 
 
-        :param name: the name in listings. None: made from the routes
-        :raises WiringError: if it would close a cycle, or a stage has invalid settings
+        :param name: the name in listings, and on a node that of the consumer. None: made from the routes
+        :param options: only on a node, with a durable input: `retry`, `since`, `failover`, `partitions`, `by`, `lease`,
+            `state_bytes` and `reset_state`, as for `Node.pipeline`
+        :raises WiringError: if it would close a cycle, a stage has invalid settings, or an option does not apply
         """
-        return self._install(name or f"{self._label} {self._source.text} -> {sink.text}", sink, None)
+        label = f"{self._label} {self._source.text} -> {sink.text}"
+        return self._publish(self._finish(name, label, sink, None), options)
 
     def observe(self, fn: Callable[[T], Any], *, name: str | None = None) -> Operator:
         """Install the pipeline and call `fn` with each result, while the source event is being published.
@@ -464,15 +473,18 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         :param name: the name in listings. None: made from the route
         :raises WiringError: if a stage has invalid settings, or `fn` is async
         """
-        return self._install(name or f"{self._label} {self._source.text}", None, fn)
+        return self._observe(
+            self._finish(name, f"{self._label} {self._source.text}", None, fn), is_stream=False
+        )
 
-    def install(self, *, name: str | None = None) -> Operator:
+    def install(self, *, name: str | None = None, **options: Unpack[ConsumerArguments]) -> End:
         """Install the pipeline only for the side outputs of its stages. The results of the last stage are discarded.
 
         :param name: the name in listings. None: made from the route
-        :raises WiringError: if it would close a cycle, or a stage has invalid settings
+        :param options: as for `into`
+        :raises WiringError: as `into`
         """
-        return self._install(name or f"{self._label} {self._source.text}", None, None)
+        return self._publish(self._finish(name, f"{self._label} {self._source.text}", None, None), options)
 
     def stream(self, *, capacity: int = 1024) -> Stream[T]:
         """Install the pipeline and return a stream of its results, for `async for` or `.blocking(timeout)`.
@@ -490,14 +502,18 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
         name = f"{self._label} {self._source.text}"
         queue: ValueQueue[T] = ValueQueue(name, capacity)
         feed = ValueFeed(queue)
-        return ValueStream(feed, self._install(name, None, feed.put, reader=feed, queue=queue))
+        finished = self._finish(None, name, None, feed.put, reader=feed, queue=queue)
+        return ValueStream(feed, self._observe(finished, is_stream=True))
 
-    def materialize(self, state: Route[T], *, name: str | None = None) -> Operator:
+    def materialize(
+        self, state: Route[T], *, name: str | None = None, **options: Unpack[ConsumerArguments]
+    ) -> End:
         """Install the pipeline and publish its results on a state route.
 
         Until the operator is closed, nothing else may publish there.
 
         :param name: the name in listings. None: made from the route
+        :param options: as for `into`
         :raises WiringError: if `state` is not on the plane `state`, or another operator already materializes it
         :raises SchemaMismatch: if the pipeline has no stages and the schemas differ
         """
@@ -507,24 +523,59 @@ class Pipeline(StateMethods[T], WindowMethods[T], JoinMethods[T]):
             )
         if not self._stages:
             require_same_schema(self._source, state, "convert with .map(...) before it")
-        pipe: Pipeline[T] = self.stage(label="materialize")
-        return pipe._install(name or f"materialize {state.text}", state, None, exclusive=True)
+        pipe: Pipeline[T, End] = self.stage(label="materialize")
+        return pipe._publish(
+            pipe._finish(name, f"materialize {state.text}", state, None, exclusive=True), options
+        )
 
-    def _install(
+    def _finish(
         self,
-        name: str,
+        name: str | None,
+        default_name: str,
         sink: Route[Any] | None,
         observer: Callable[[Any], Any] | None,
         *,
         exclusive: bool = False,
         reader: Closing | None = None,
         queue: QueueNote | None = None,
-    ) -> Operator:
+    ) -> FinishedPipeline:
         self._is_used = True
-        plan = EngineSpec()
-        plan.inputs.append({"route": plan.place(self._source), "replay": self._replay})
-        for stage in self._stages:
-            plan.add(stage)
-        spec = plan.finish(name, self._label, sink, exclusive=exclusive)
-        installed = Installed(spec, tuple(plan.routes), plan.functions, observer, reader, queue)
-        return connected(self._graph, installed, self._ends)
+        label = name or default_name
+        # The result must not keep this pipeline, and with it the graph.
+        source = self._source
+        stages = self._stages
+        replay = self._replay
+        kind = self._label
+
+        def install_in(graph: GraphBase) -> Operator:
+            plan = EngineSpec()
+            plan.inputs.append({"route": plan.place(source), "replay": replay})
+            for stage in stages:
+                plan.add(stage)
+            spec = plan.finish(label, kind, sink, exclusive=exclusive)
+            installed = Installed(spec, tuple(plan.routes), plan.functions, observer, reader, queue)
+            return Operator(graph, install(graph, installed))
+
+        inputs = (source, *(port.route for stage in stages for port in stage.ports))
+        sides = (route for stage in stages for route in stage.sides.values())
+        outputs = (*sides,) if sink is None else (sink, *sides)
+        return FinishedPipeline(label, name, inputs, outputs, install_in)
+
+    def _publish(self, finished: FinishedPipeline, options: ConsumerArguments) -> End:
+        for option in options:
+            check_choice("option", option, tuple(ConsumerArguments.__annotations__))
+        if self._ends is not None:
+            return cast("End", self._ends.publish(finished, options))
+        if options:
+            option = next(iter(options))
+            raise WiringError(
+                f"{option}= is an option of a consumer, not of a pipeline in a graph",
+                fix="begin the pipeline with `node.pipe`, or pass the option to `node.pipeline`",
+                item=option,
+            )
+        return cast("End", finished.install(self._graph))
+
+    def _observe(self, finished: FinishedPipeline, *, is_stream: bool) -> Operator:
+        if self._ends is None:
+            return finished.install(self._graph)
+        return self._ends.observe(finished, is_stream=is_stream)

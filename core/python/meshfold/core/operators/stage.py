@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
+import typing_extensions
 from meshfold.core.concurrency.async_functions import refuse_async
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Aggregate, Expr
@@ -17,10 +18,12 @@ if TYPE_CHECKING:
     from meshfold.core.model.route import Route
     from meshfold.core.operators.pipeline import Pipeline
 
-__all__ = ("EachKey", "Fold", "Port", "Scan", "Stage", "Staged", "Stateful", "working_copy")
+__all__ = ("EachKey", "End", "Fold", "Port", "Scan", "Stage", "Staged", "Stateful", "working_copy")
 
 #: The type of the values.
 T = TypeVar("T")
+#: What the end of a pipeline returns: an `Operator` in a graph, and a `Consumer` on a node.
+End = typing_extensions.TypeVar("End", default=Any)
 
 _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes))
 
@@ -66,7 +69,7 @@ def _copied(data: Any) -> Any:
     return data if data is None or kind in (str, int, float, bool) else copy.deepcopy(data)
 
 
-class Staged(ABC, Generic[T]):
+class Staged(ABC, Generic[T, End]):
     """What the groups of methods of `Pipeline` build on."""
 
     _source: Route[Any]
@@ -74,7 +77,7 @@ class Staged(ABC, Generic[T]):
     _label: str
 
     @abstractmethod
-    def stage(self, *stages: Stage, label: str | None = None) -> Pipeline[Any]:
+    def stage(self, *stages: Stage, label: str | None = None) -> Pipeline[Any, End]:
         """Append stages."""
 
 

@@ -11,7 +11,7 @@ from meshfold.core.errors import WiringError
 from meshfold.core.operators.engine_spec import event_clock
 from meshfold.core.operators.expressions import Aggregate, Expr
 from meshfold.core.operators.key_state import KeyState, Process
-from meshfold.core.operators.stage import Scan, Stage, Staged, computed
+from meshfold.core.operators.stage import End, Scan, Stage, Staged, computed
 
 if TYPE_CHECKING:
     from meshfold.core.model.route import Route
@@ -24,16 +24,16 @@ S = TypeVar("S")
 U = TypeVar("U")
 
 
-class StateMethods(Staged[T]):
+class StateMethods(Staged[T, End]):
     """`scan`, `process` and `reduce`."""
 
     @overload
-    def scan(self, f: Aggregate[U], *, keys_max: int | None = None) -> Pipeline[U]: ...
+    def scan(self, f: Aggregate[U], *, keys_max: int | None = None) -> Pipeline[U, End]: ...
 
     @overload
     def scan(
         self, f: Callable[[S, T], S], initial: S, *, expire: EventDuration | None = None
-    ) -> Pipeline[S]: ...
+    ) -> Pipeline[S, End]: ...
 
     @overload
     def scan(
@@ -43,7 +43,7 @@ class StateMethods(Staged[T]):
         *,
         with_result: Literal[True],
         expire: EventDuration | None = None,
-    ) -> Pipeline[U]: ...
+    ) -> Pipeline[U, End]: ...
 
     def scan(
         self,
@@ -53,7 +53,7 @@ class StateMethods(Staged[T]):
         with_result: bool = False,
         expire: EventDuration | None = None,
         keys_max: int | None = None,
-    ) -> Pipeline[Any]:
+    ) -> Pipeline[Any, End]:
         """Replace each value by a running result of its key: `state = f(state, value)`, or an aggregate over all values so far.
 
         Each key begins with a copy of `initial`. `f` gets a deep copy of its key's state, so if it raises, the state stays as it was.
@@ -94,7 +94,7 @@ class StateMethods(Staged[T]):
         event_time: Callable[[T], Instant] | Expr | None = None,
         disorder: EventDuration = "0s",
         idle: Duration | None = None,
-    ) -> Pipeline[U]:
+    ) -> Pipeline[U, End]:
         """Keep a state for each key, with timers on event time. Emit what the functions yield.
 
         `on_value(state, value)` is called for each value as it arrives, also for a late one. `on_timer(state)` is called when the
@@ -130,10 +130,12 @@ class StateMethods(Staged[T]):
         return self.stage(*time, Stage("with_time", {"clock": clock}), process, Stage("key_results"))
 
     @overload
-    def reduce(self, f: Aggregate[U], *, trigger: Route[Any], keys_max: int | None = None) -> Pipeline[U]: ...
+    def reduce(
+        self, f: Aggregate[U], *, trigger: Route[Any], keys_max: int | None = None
+    ) -> Pipeline[U, End]: ...
 
     @overload
-    def reduce(self, f: Callable[[U, T], U], initial: U, *, trigger: Route[Any]) -> Pipeline[U]: ...
+    def reduce(self, f: Callable[[U, T], U], initial: U, *, trigger: Route[Any]) -> Pipeline[U, End]: ...
 
     def reduce(
         self,
@@ -142,7 +144,7 @@ class StateMethods(Staged[T]):
         *,
         trigger: Route[Any],
         keys_max: int | None = None,
-    ) -> Pipeline[Any]:
+    ) -> Pipeline[Any, End]:
         """Compute a running result like `scan`, and emit it when an event of `trigger` arrives, if it has changed.
 
         >>> operator = graph.pipe(celsius).reduce(max_(), trigger=ask).into(mirror)

@@ -11,7 +11,7 @@ from meshfold.core.durations import Duration, EventDuration, Instant, event_ns, 
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.engine_spec import event_clock
 from meshfold.core.operators.expressions import Aggregate, Choice, Expr, Ranking
-from meshfold.core.operators.stage import Port, Stage, Staged, computed
+from meshfold.core.operators.stage import End, Port, Stage, Staged, computed
 
 if TYPE_CHECKING:
     from meshfold.core.model.route import Route
@@ -69,28 +69,28 @@ class _Options(TypedDict, Generic[T], total=False):
     keys_max: int | None
 
 
-class WindowMethods(Staged[T]):
+class WindowMethods(Staged[T, End]):
     """`window`."""
 
     @overload
     def window(
         self, size: int | None = None, *, aggregate: None = None, **options: Unpack[_Options[T]]
-    ) -> Pipeline[tuple[T, ...]]: ...
+    ) -> Pipeline[tuple[T, ...], End]: ...
 
     @overload
     def window(
         self, size: int | None = None, *, aggregate: Choice, **options: Unpack[_Options[T]]
-    ) -> Pipeline[T]: ...
+    ) -> Pipeline[T, End]: ...
 
     @overload
     def window(
         self, size: int | None = None, *, aggregate: Ranking, **options: Unpack[_Options[T]]
-    ) -> Pipeline[tuple[T, ...]]: ...
+    ) -> Pipeline[tuple[T, ...], End]: ...
 
     @overload
     def window(
         self, size: int | None = None, *, aggregate: Aggregate[U], **options: Unpack[_Options[T]]
-    ) -> Pipeline[U]: ...
+    ) -> Pipeline[U, End]: ...
 
     @overload
     def window(
@@ -99,7 +99,7 @@ class WindowMethods(Staged[T]):
         *,
         aggregate: Callable[[tuple[T, ...]], U],
         **options: Unpack[_Options[T]],
-    ) -> Pipeline[U]: ...
+    ) -> Pipeline[U, End]: ...
 
     @overload
     def window(
@@ -108,7 +108,7 @@ class WindowMethods(Staged[T]):
         *,
         aggregate: tuple[Aggregate[U], Aggregate[V]],
         **options: Unpack[_Options[T]],
-    ) -> Pipeline[tuple[U, V]]: ...
+    ) -> Pipeline[tuple[U, V], End]: ...
 
     @overload
     def window(
@@ -117,7 +117,7 @@ class WindowMethods(Staged[T]):
         *,
         aggregate: tuple[Aggregate[U], Aggregate[V], Aggregate[W]],
         **options: Unpack[_Options[T]],
-    ) -> Pipeline[tuple[U, V, W]]: ...
+    ) -> Pipeline[tuple[U, V, W], End]: ...
 
     @overload
     def window(
@@ -126,7 +126,7 @@ class WindowMethods(Staged[T]):
         *,
         aggregate: tuple[Aggregate[Any], ...],
         **options: Unpack[_Options[T]],
-    ) -> Pipeline[tuple[Any, ...]]: ...
+    ) -> Pipeline[tuple[Any, ...], End]: ...
 
     @overload
     def window(
@@ -135,27 +135,27 @@ class WindowMethods(Staged[T]):
         *,
         aggregate: Mapping[str, Aggregate[Any]],
         **options: Unpack[_Options[T]],
-    ) -> Pipeline[dict[str, Any]]: ...
+    ) -> Pipeline[dict[str, Any], End]: ...
 
     @overload
     def window(
         self, *, aggregate: None = None, bounds: Literal[True], **options: Unpack[_Options[T]]
-    ) -> Pipeline[WindowResult[tuple[T, ...]]]: ...
+    ) -> Pipeline[WindowResult[tuple[T, ...]], End]: ...
 
     @overload
     def window(
         self, *, aggregate: Choice, bounds: Literal[True], **options: Unpack[_Options[T]]
-    ) -> Pipeline[WindowResult[T]]: ...
+    ) -> Pipeline[WindowResult[T], End]: ...
 
     @overload
     def window(
         self, *, aggregate: Ranking, bounds: Literal[True], **options: Unpack[_Options[T]]
-    ) -> Pipeline[WindowResult[tuple[T, ...]]]: ...
+    ) -> Pipeline[WindowResult[tuple[T, ...]], End]: ...
 
     @overload
     def window(
         self, *, aggregate: Aggregate[U], bounds: Literal[True], **options: Unpack[_Options[T]]
-    ) -> Pipeline[WindowResult[U]]: ...
+    ) -> Pipeline[WindowResult[U], End]: ...
 
     @overload
     def window(
@@ -164,7 +164,7 @@ class WindowMethods(Staged[T]):
         aggregate: Callable[[tuple[T, ...]], U],
         bounds: Literal[True],
         **options: Unpack[_Options[T]],
-    ) -> Pipeline[WindowResult[U]]: ...
+    ) -> Pipeline[WindowResult[U], End]: ...
 
     @overload
     def window(
@@ -173,7 +173,7 @@ class WindowMethods(Staged[T]):
         aggregate: tuple[Aggregate[U], Aggregate[V]],
         bounds: Literal[True],
         **options: Unpack[_Options[T]],
-    ) -> Pipeline[WindowResult[tuple[U, V]]]: ...
+    ) -> Pipeline[WindowResult[tuple[U, V]], End]: ...
 
     @overload
     def window(
@@ -182,12 +182,12 @@ class WindowMethods(Staged[T]):
         aggregate: tuple[Aggregate[U], Aggregate[V], Aggregate[W]],
         bounds: Literal[True],
         **options: Unpack[_Options[T]],
-    ) -> Pipeline[WindowResult[tuple[U, V, W]]]: ...
+    ) -> Pipeline[WindowResult[tuple[U, V, W]], End]: ...
 
     @overload
     def window(
         self, *, aggregate: tuple[Aggregate[Any], ...], bounds: Literal[True], **options: Unpack[_Options[T]]
-    ) -> Pipeline[WindowResult[tuple[Any, ...]]]: ...
+    ) -> Pipeline[WindowResult[tuple[Any, ...]], End]: ...
 
     @overload
     def window(
@@ -196,7 +196,7 @@ class WindowMethods(Staged[T]):
         aggregate: Mapping[str, Aggregate[Any]],
         bounds: Literal[True],
         **options: Unpack[_Options[T]],
-    ) -> Pipeline[WindowResult[dict[str, Any]]]: ...
+    ) -> Pipeline[WindowResult[dict[str, Any]], End]: ...
 
     def window(
         self,
@@ -223,7 +223,7 @@ class WindowMethods(Staged[T]):
         idle: Duration | None = None,
         items_max: int = 1 << 20,
         keys_max: int | None = None,
-    ) -> Pipeline[Any]:
+    ) -> Pipeline[Any, End]:
         """Collect values into windows, separately for each partition key.
 
         Emits the values of a window as a tuple, or their aggregate. On event time, a window with aggregates keeps only running

@@ -145,7 +145,7 @@ class Shapes:
         _some(sinks, "sinks")
         for sink in sinks:
             require_same_schema(source, sink, _ONE_SCHEMA)
-        pipe: Pipeline[Any] = Pipeline(self._graph, source, label="scatter")
+        pipe: Pipeline[Any, Operator] = Pipeline(self._graph, source, label="scatter")
         if callable(by):
             place = by
 
@@ -265,7 +265,7 @@ class Shapes:
 
     def _merge(
         self, kind: str, config: dict[str, Any], sources: Sequence[Route[Any]], sides: dict[str, Route[Any]]
-    ) -> Pipeline[Any]:
+    ) -> Pipeline[Any, Operator]:
         ports = tuple(Port(number, source) for number, source in enumerate(sources) if number)
         stage = Stage(kind, config, ports, sides)
         return Pipeline(self._graph, sources[0], (stage,), label=kind)

@@ -215,7 +215,7 @@ class Shadow(Operator, Generic[I, O]):
         :raises WiringError: if it would close a cycle without a mailbox or epoch step
         """
         b = self.binding
-        pipe: Pipeline[I] = Pipeline(self._graph, b.request, label="device")
+        pipe: Pipeline[I, Operator] = Pipeline(self._graph, b.request, label="device")
         return pipe.map(apply).into(b.reported, name=f"device {b.request.text}")
 
     def state(self) -> ShadowState[I, O]:
@@ -272,7 +272,7 @@ def install(graph: Kernel, binding: WriteBinding[I, O]) -> Shadow[I, O]:
         "fire_and_forget": binding.fire_and_forget,
         "report_within": int(to_seconds(binding.report_within or 0, "report_within") * 1e9),
     }
-    pipe: Pipeline[Any] = Pipeline(graph, binding.reported, label="shadow")
+    pipe: Pipeline[Any, Operator] = Pipeline(graph, binding.reported, label="shadow")
     if binding.reconcile is not None:
         pipe = pipe.map(binding.reconcile)
     stage = Stage("shadow", config, tuple(ports), {"desired": binding.desired})

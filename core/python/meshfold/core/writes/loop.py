@@ -248,7 +248,7 @@ class ReadThenWriteNextEpochStep(Generic[T, U]):
                 if info.sink == self.output and info.label == "epoch step":
                     return Operator(graph, info.id)
                 raise WiringError(f"{self.name} is installed already", fix="use another name", item=self.name)
-        pipe: Pipeline[T] = Pipeline(graph, self.read, label="epoch step")
+        pipe: Pipeline[T, Operator] = Pipeline(graph, self.read, label="epoch step")
         stage = Stage("next_epoch", {"waiting_max": WAITING_MAX}, (Port(1, self.epochs, replay=True),))
         return pipe.map(self.transform).stage(stage).into(self.output, name=self.name)
 

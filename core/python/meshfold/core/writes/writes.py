@@ -279,5 +279,5 @@ class Writes:
         stage = Stage(
             "await_ack", {"waiting_max": waiting_max}, (Port(1, binding.ack), Port(2, binding.request))
         )
-        pipe: Pipeline[T] = Pipeline(self._graph, source, (stage,), label="ack boundary")
+        pipe: Pipeline[T, Operator] = Pipeline(self._graph, source, (stage,), label="ack boundary")
         return pipe.into(binding.request, name=name)

@@ -65,6 +65,7 @@ class LocalConsumer(TaskConsumer):
             host.me, running, host.durable.committer.store, task.name, self._outboxes
         )
         self._supervisor = _LocalSupervisor(self._context, task, checkpoints, self._become_ready)
+        task.prepare(self._context)
         running.defer(checkpoints.close)
         running.spawn_threadsafe("running", self._supervisor.run)
 

@@ -22,6 +22,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store import DurableLog, Position
+from meshfold.mesh.store.routes import DurableRoutes
 
 __all__ = ("RunContext", "TaskDefinition", "TaskRunner", "incomplete_input")
 
@@ -32,6 +33,7 @@ class RunContext(NamedTuple):
     me: ThisNode
     records: Records
     log: DurableLog
+    durable: DurableRoutes
     turns: Turns
     #: for their problems
     scope: Scope
@@ -58,6 +60,10 @@ class TaskDefinition(ABC):
         :raises WiringError, SchemaMismatch: if the checkpoint does not fit this version of the program
         :raises StoreDamaged: if it is not valid
         """
+
+    def prepare(self, context: RunContext) -> None:
+        """Called once, when a task without failover is declared. Its first run follows soon."""
+        return
 
     @abstractmethod
     def position(self, saved: Mapping[str, bytes]) -> Position:

@@ -26,7 +26,7 @@ RESTART_S: Final = 0.25
 #: A problem ends when the task has run for so long after that pause.
 RECOVERED_S: Final = 3.0
 #: Seconds that a closing consumer waits for its last checkpoint.
-FLUSH_S: Final = 1.0
+FLUSH_S: Final = 2.0
 
 
 def may_pass(error: MeshfoldError) -> bool:

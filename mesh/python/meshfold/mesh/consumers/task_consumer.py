@@ -64,10 +64,16 @@ class TaskConsumer(Supervised, Consumer):
         host.durable.require_folder(self._inputs[0])
         super().__init__(scope, f"the consumer {self.name}")
         self._outboxes = Outputs(
-            host.durable, self._scope, self.name, self._outputs, send_early=options.failover
+            host.me.graph, host.durable, self._scope, self.name, self._outputs, send_early=options.failover
         )
         self._context = RunContext(
-            host.me, host.records, host.durable.log, host.turns, self._scope.child("tasks"), self._counters_of
+            host.me,
+            host.records,
+            host.durable.log,
+            host.durable,
+            host.turns,
+            self._scope.child("tasks"),
+            self._counters_of,
         )
         self._scope.defer(self._flush)
         self._scope.defer(self._become_closed)
@@ -84,7 +90,8 @@ class TaskConsumer(Supervised, Consumer):
         for route in self._inputs:
             self._host.trust.require(Action.META_READ, route)
         for route in self._outputs:
-            self._host.trust.require(Action.OWN, route)
+            if route.has_history:
+                self._host.trust.require(Action.OWN, route)
 
     def runner(self, task: str) -> TaskRunner | None:
         """Return the present run of a task on this node, for the parts of this package."""

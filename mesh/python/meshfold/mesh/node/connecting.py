@@ -15,7 +15,6 @@ from meshfold.mesh.rpc.election import Election
 if TYPE_CHECKING:
     from meshfold.core.ports.connectors import Sink, Source
     from meshfold.mesh.connecting.runs import ConnectorRuns
-    from meshfold.mesh.node.replica import ReplicaProcess
     from meshfold.mesh.node.session import Session
 
 __all__ = ("RunsConnectors",)
@@ -23,9 +22,6 @@ __all__ = ("RunsConnectors",)
 
 class RunsConnectors(Everyday):
     """The part of `Node` that has its sources and sinks."""
-
-    #: None unless the node is one of several replicas
-    _replica: ReplicaProcess | None
 
     @abstractmethod
     def election(self, name: str) -> Election:
@@ -85,18 +81,9 @@ class RunsConnectors(Everyday):
             setpoints=setpoints,
         )
 
-        def start(session: Session) -> Bridge:
-            if session.bridges.is_read(into.address):
-                raise WiringError(
-                    f"this node reads {into.text} from the mesh, so after a restart it would get the events of {name} again",
-                    fix="declare the source first",
-                    item=into.text,
-                )
-            run = self._connectors(session).source(source, options)
-            self._pipes_of(session).note_written(into)
-            return run
-
-        return self._declare(f"the source {name}", start)
+        return self._declare(
+            f"the source {name}", lambda session: self._connectors(session).source(source, options)
+        )
 
     def sink(
         self,

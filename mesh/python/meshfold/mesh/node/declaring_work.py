@@ -9,30 +9,32 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from meshfold.consensus import LEASE_S
 from meshfold.core import Route
 from meshfold.core.durations import Duration, EventDuration
-from meshfold.mesh.node.declaring import Declares
+from meshfold.mesh.node.everyday import Everyday
 
 if TYPE_CHECKING:
     from meshfold.core import JoinInput, MailboxDescriptor, Retry
     from meshfold.mesh.consumers.consumer import Consumer
     from meshfold.mesh.consumers.options import ConsumerOptions, Since
     from meshfold.mesh.consumers.pipelines.definitions import PartitionBy
+    from meshfold.mesh.consumers.pipelines.graph_definition import GraphDefinition
     from meshfold.mesh.consumers.pipelines.join import MeshJoinPlan
     from meshfold.mesh.consumers.pipelines.operators_task import Build
     from meshfold.mesh.consumers.queues.work_queue import WorkQueue
-    from meshfold.mesh.consumers.runner import TaskDefinition
-    from meshfold.mesh.consumers.task_consumer import TaskConsumer
+    from meshfold.mesh.node.session import Session
 
 __all__ = ("DeclaresWork",)
 
 T = TypeVar("T")
 
 
-class DeclaresWork(Declares):
+class DeclaresWork(Everyday):
     """A base of `Node`."""
 
-    def _start_consumer(self, options: ConsumerOptions, tasks: Sequence[TaskDefinition]) -> TaskConsumer:
-        return self._declare(
-            f"the consumer {options.name}", lambda session: session.failover.consumers.start(options, tasks)
+    def _start_consumer(self, options: ConsumerOptions, tasks: Sequence[GraphDefinition]) -> Consumer:
+        return self._declare_once(
+            f"the consumer {options.name}",
+            lambda pipes: pipes.start_consumer(options, tasks),
+            lambda _: not options.failover,
         )
 
     def pipeline(
@@ -54,6 +56,9 @@ class DeclaresWork(Declares):
         The function gets an empty graph: once now, and again whenever the consumer is restored from a checkpoint. Its durable
         inputs are read in the order of the store. Offset, state, dead letters and outputs are saved in one write, and outputs are
         sent only after it, so readers get each output once. Other effects of functions may repeat.
+
+        It may also read live routes and latest values, as for a lookup table, and publish on such routes. Live events arrive at
+        most once. Of several replicas, one at a time runs it.
 
         :param name: `a-z 0-9 . _ / -`, about 40 characters at most. A consumer with a new name has no offset and no state
         :param retry: how often an event is retried if a function raises, before it becomes a dead letter. None: `Retry(3)`
@@ -153,5 +158,9 @@ class DeclaresWork(Declares):
 
         settings = QueueSettings.of(name, jobs, descriptor, results, poison, groups)
         options = ConsumerOptions.of(name, failover=True, lease=lease)
-        start = partial(self._start_consumer, options) if host else None
-        return self._declare(name, lambda session: session.failover.queues.declare(settings, start))
+
+        def declare(session: Session) -> WorkQueue[T]:
+            start = partial(self._pipes_of(session).start_consumer, options) if host else None
+            return session.failover.queues.declare(settings, start)
+
+        return self._declare(name, declare)

@@ -7,15 +7,16 @@ no producer, or has the problem. So whichever side starts later finds the mismat
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
+from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.live import Bridge
 from meshfold.mesh.protocol.discovery import FIND_ROUTE, FindRoute
 from meshfold.mesh.protocol.store import DURABLE_STATE, AskState
 from meshfold.mesh.rpc.voter_client import VoterClient
@@ -33,7 +34,8 @@ _Use = Literal["reads", "publishes"]
 
 @dataclass(slots=True)
 class _Pending:
-    bridge: Bridge
+    route: Route[Any]
+    is_closed: Callable[[], bool]
     #: whether the last round found a producer, and nothing stored. A new durable producer looks like that for a moment
     seemed_live: bool = False
 
@@ -49,15 +51,15 @@ class DurabilityCheck:
         self._added = asyncio.Event()
         self._is_running = False
 
-    def add(self, use: _Use, bridge: Bridge) -> None:
-        """Check the route of a bridge until the result is final, or the bridge is closed. Any thread may call it."""
-        address = bridge.route.addr
+    def add(self, use: _Use, route: Route[Any], is_closed: Callable[[], bool]) -> None:
+        """Check a route until the result is final, or its user is closed. Any thread may call it."""
+        address = route.addr
         if address.plane == "read" and address.layer not in ("internal", "ephemeral", "site"):
-            self._scope.call_soon_threadsafe(partial(self._add, use, bridge))
+            self._scope.call_soon_threadsafe(partial(self._add, use, route, is_closed))
 
-    def _add(self, use: _Use, bridge: Bridge) -> None:
-        key = use, bridge.route.address, bridge.route.is_durable
-        self._pending.setdefault(key, _Pending(bridge)).bridge = bridge
+    def _add(self, use: _Use, route: Route[Any], is_closed: Callable[[], bool]) -> None:
+        key = use, route.address, route.is_durable
+        self._pending.setdefault(key, _Pending(route, is_closed)).is_closed = is_closed
         self._added.set()
         if not self._is_running:
             self._is_running = True
@@ -83,9 +85,9 @@ class DurabilityCheck:
 
     async def _check(self, use: _Use, pending: _Pending) -> bool:
         """Report or clear the problem of a route. Return whether there is no need to ask again."""
-        route = pending.bridge.route
+        route = pending.route
         subject = f"{use} {route.text} {'durable' if route.is_durable else 'live'}"
-        if pending.bridge.state == "closed":
+        if pending.is_closed():
             self._scope.clear(subject)
             return True
         state = (await self._voters.ask_once(DURABLE_STATE, AskState(route.address))).state

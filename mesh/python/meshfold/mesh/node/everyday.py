@@ -19,16 +19,18 @@ from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.registry import Action
 from meshfold.core.model.route import check_route
-from meshfold.core.operators.ends import MovableOperator
 from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.consumers.consumer import Consumer
 from meshfold.mesh.live.base import LEVELS, Bridge, Level
 from meshfold.mesh.node.declaring import Declares
+from meshfold.mesh.node.pipeline_ends import NodeEnds
 from meshfold.mesh.node.pipes import Pipes, is_private
 from meshfold.mesh.node.running import run_node
 from meshfold.mesh.node.silence import NodePipeline
 from meshfold.mesh.telemetry.app_spans import active_traceparent
 
 if TYPE_CHECKING:
+    from meshfold.mesh.node.replica import ReplicaProcess
     from meshfold.mesh.node.session import Session
 
 __all__ = ("Everyday",)
@@ -41,6 +43,9 @@ ANNOUNCE_S: Final = 2.0
 
 class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
     """A base of `Node`."""
+
+    #: None unless the node is one of several replicas
+    _replica: ReplicaProcess | None
 
     def __init__(self) -> None:
         super().__init__()
@@ -59,8 +64,8 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         """Return whether a part has failed after the start, and has ended the node."""
 
     @abstractmethod
-    def _run_pipeline(self, session: Session, operator: MovableOperator) -> None:
-        """Connect the ends of a pipeline."""
+    def _run_once(self, session: Session, what: str, start: Callable[[Pipes], Consumer]) -> Consumer:
+        """Start a pipeline with the pipes of the member. Of several replicas, one at a time does."""
 
     @property
     @abstractmethod
@@ -182,34 +187,47 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         bridge = None if session is None else session.bridges.incoming.get(event.route.address)
         return bridge is not None and event.seq < bridge.inlet.attach_seq(event.producer, event.incarnation)
 
-    def pipe(self, r: Route[T]) -> Pipeline[T]:
+    def pipe(self, r: Route[T]) -> Pipeline[T, Consumer]:
         """Begin a pipeline as `Graph.pipe` does. Its end reads all its inputs from the mesh, and shares what goes `into` a route.
 
-        With `into`, durable inputs are read effectively once: after a restart it continues with its state, and stores no result
-        twice. With another end they are read from their first stored event. An input that this node reads already, or that
-        another of its pipelines writes, is used as it is. Install all pipelines of a route together, best before the node is entered.
+        With a durable input, `into` creates a consumer, as `Node.pipeline` does and with the same options. Its default name is that
+        of its output. After a restart it continues with its state, and stores no result twice. `stream` reads from the first
+        stored event, and saves nothing. With only live inputs, the pipeline runs in the node's graph, and saves nothing.
+
         Of several replicas, one at a time runs the pipelines that end with `into`.
 
-        Its end raises `GrantDenied` if this node may not read an input or publish an output, and `WiringError` if results would
-        be published twice, or if a pipeline without `into` would miss stored events.
+        Its end raises `GrantDenied` if this node may not read an input or publish an output. It raises `WiringError` if the name
+        is in use, if an option needs a durable input, and for `observe` with a durable input.
         """
-        return NodePipeline(self.graph, check_route(r), ends=self._declare_pipeline)
+        ends = NodeEnds(self.graph, self._declare_pipeline, self._declare_once, self._replica is not None)
+        return NodePipeline(self.graph, check_route(r), ends=ends)
 
-    def _declare_pipeline(self, operator: MovableOperator) -> None:
-        self._declare("a pipeline", lambda session: self._run_pipeline(session, operator))
+    def _declare_pipeline(self, what: str, start: Callable[[Pipes], T]) -> T:
+        return self._declare(what, lambda session: start(self._pipes_of(session)))
+
+    def _declare_once(
+        self, what: str, start: Callable[[Pipes], Consumer], is_once: Callable[[Pipes], bool]
+    ) -> Consumer:
+        """Declare a pipeline that only one replica may run, if `is_once` says so."""
+
+        def declare(session: Session) -> Consumer:
+            pipes = self._pipes_of(session)
+            is_shared = self._replica is not None and is_once(pipes)
+            return self._run_once(session, what, start) if is_shared else start(pipes)
+
+        return self._declare(what, declare)
 
     def _pipes_of(self, session: Session) -> Pipes:
         with self._bridging:
             self._pipes = self._pipes or Pipes(
                 session.me,
                 session.trust,
-                session.bridges,
                 session.scope,
                 self._shared,
-                session.share_in_cut,
-                self.read,
-                session.read_in_cut,
+                lambda route: self._read_once(route, session),
+                partial(session.check_durability, "reads"),
                 session.store,
+                session.failover,
             )
             return self._pipes
 

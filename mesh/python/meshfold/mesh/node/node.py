@@ -52,10 +52,11 @@ from meshfold.mesh.rpc.write_client import WriteAnswer
 from meshfold.mesh.telemetry import TelemetrySettings
 
 if TYPE_CHECKING:
-    from meshfold.core.operators.ends import MovableOperator
+    from meshfold.mesh.consumers.consumer import Consumer
     from meshfold.mesh.live.handler_spec import HandlerSpec
     from meshfold.mesh.node.administration import Administration
     from meshfold.mesh.node.network_host import NetworkHost
+    from meshfold.mesh.node.pipes import Pipes
     from meshfold.mesh.node.replica import ReplicaProcess
     from meshfold.mesh.node.shared_handlers import NodeBeside
     from meshfold.mesh.store.options import ReadOptions
@@ -69,7 +70,7 @@ def _text(path: str | Path | None) -> str | None:
     return None if path is None else str(path)
 
 
-class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory):
+class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory):
     """A member of a mesh: a local graph, and bridges that carry its routes.
 
     Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With `with` it runs in its own
@@ -154,12 +155,9 @@ class Node(RunsConnectors, MakesCalls, HandlesEvents, DeclaresWork, ReadsHistory
         async with Node(name, context, **options) as node:
             yield NodeBeside(node._running(), node._pipes_of(node._running()))
 
-    def _run_pipeline(self, session: Session, operator: MovableOperator) -> None:
-        pipes = self._pipes_of(session)
-        if self._replica is not None and pipes.must_run_once(operator.inputs, operator.outputs):
-            self._replica.handlers.add_pipeline(session, operator)
-        else:
-            pipes.connect(operator)
+    def _run_once(self, session: Session, what: str, start: Callable[[Pipes], Consumer]) -> Consumer:
+        assert self._replica is not None
+        return self._replica.handlers.add_pipeline(session, what, start)
 
     def _run_handler(
         self, session: Session, r: Route[Any], spec: HandlerSpec, options: ReadOptions | None

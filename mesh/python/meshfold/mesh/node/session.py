@@ -452,9 +452,15 @@ class Session:
             self._checked("reads", bridge)
 
     def _checked(self, use: Literal["reads", "publishes"], bridge: Bridge) -> Bridge:
-        if not self.me.quiet:
-            self.presence.durability.add(use, bridge)
+        self.check_durability(use, bridge.route, lambda: bridge.state == "closed")
         return bridge
+
+    def check_durability(
+        self, use: Literal["reads", "publishes"], route: Route[Any], is_closed: Callable[[], bool]
+    ) -> None:
+        """See `DurabilityCheck.add`."""
+        if not self.me.quiet:
+            self.presence.durability.add(use, route, is_closed)
 
     def run_handler(self, route: Route[Any], spec: HandlerSpec, options: ReadOptions | None) -> Bridge:
         """Start a handler. See `Node.on`.

@@ -10,19 +10,22 @@ import asyncio
 import contextlib
 import dataclasses
 import inspect
+from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
-from meshfold.core import Graph, Route
+from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import Backoff
+from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import MeshfoldError, WiringError
 from meshfold.core.model.registry import Action
-from meshfold.core.operators.ends import MovableOperator
 from meshfold.mesh.base.files import write_private
-from meshfold.mesh.base.supervised import State
+from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.base.supervised import State, Supervised
+from meshfold.mesh.consumers.consumer import Consumer, TaskStatus
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.handler_spec import HandlerSpec
 from meshfold.mesh.member.enrolment.replica_folder import replica_lock, try_lock
@@ -117,28 +120,65 @@ class _SharedHandler(Bridge):
             await self._run.close()
 
 
-class _SharedPipeline:
-    """A pipeline as one replica has it. It waits in a graph without events while another replica runs the handlers."""
+class _SharedPipeline(Supervised, Consumer):
+    """A pipeline as one replica has it. It is ready immediately while another replica runs the handlers."""
 
-    def __init__(self, operator: MovableOperator, scope: Scope) -> None:
-        self.operator = operator
-        self._scope = scope
+    def __init__(self, scope: Scope, what: str, start: Callable[[Pipes], Consumer]) -> None:
+        super().__init__(scope, what)
+        self.name = what.removeprefix("the consumer ")
+        self._start = start
+        #: the newest run, and the node that has it
+        self._run: Consumer | None = None
         self._member: NodeBeside | None = None
-        operator.move_to(Graph())
+        self._scope.defer(self._close_run)
 
     def run_on(self, member: NodeBeside) -> None:
         """Run as the member, unless it does that already."""
-        operator = self.operator
-        if member is not self._member:
+        if member is not self._member and not self._scope.closing:
             try:
-                operator.move_to(member.session.me.graph)
-                member.pipes.connect(operator)
+                self._run = self._start(member.pipes)
             except MeshfoldError as error:
-                operator.move_to(Graph())
-                self._scope.report(operator.name, f"the pipeline {operator.name} does not run: {error}")
+                self._fail(error)
+                self._scope.report("starting", f"{self._what} does not run: {error}")
             else:
                 self._member = member
-                self._scope.clear(operator.name)
+                self._scope.clear("starting")
+                self._recover()
+
+    def stand_by(self) -> None:
+        """Learn that this replica does not run the handlers."""
+        self._become_ready()
+
+    @property
+    def state(self) -> State:
+        return self._state if self._run is None or self._state == "closed" else self._run.state
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        return Counter() if self._run is None else self._run.counters
+
+    @property
+    def running(self) -> tuple[str, ...]:
+        return () if self._run is None else self._run.running
+
+    def tasks(self) -> list[TaskStatus]:
+        return [] if self._run is None else self._run.tasks()
+
+    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
+        return Reply(self._wait_ready(to_seconds(timeout, "timeout")), self._loop)
+
+    async def _wait_ready(self, timeout_s: float) -> Self:
+        await super()._wait_ready(timeout_s)
+        if self._run is not None:
+            await self._run.ready(timeout_s)
+        return self
+
+    def close(self) -> Reply[None]:
+        return Reply(self._scope.close(), self._loop)
+
+    async def _close_run(self) -> None:
+        if self._run is not None:
+            await self._run.close()
 
 
 class SharedHandlers:
@@ -166,12 +206,15 @@ class SharedHandlers:
         return bool(self._keys())
 
     def _keys(self) -> list[str]:
-        operators = (pipeline.operator for pipeline in self._pipelines)
-        return [*self._handlers, *(operator.name for operator in operators if not operator.is_removed)]
+        return [
+            *self._handlers,
+            *(pipeline.name for pipeline in self._pipelines if pipeline.state != "closed"),
+        ]
 
-    def add_pipeline(self, replica: Session, operator: MovableOperator) -> None:
-        """Take a pipeline out of the graph of its replica."""
-        self._pipelines.append(_SharedPipeline(operator, self._scope_in(replica)))
+    def add_pipeline(self, replica: Session, what: str, start: Callable[[Pipes], Consumer]) -> Consumer:
+        """Declare a pipeline, which `start` runs on the node of the member."""
+        self._pipelines.append(pipeline := _SharedPipeline(self._scope_in(replica), what, start))
+        return pipeline
 
     def _scope_in(self, replica: Session) -> Scope:
         is_first = self._scope is None
@@ -218,7 +261,7 @@ class SharedHandlers:
             scope.clear("handling")
             while True:
                 for pipeline in list(self._pipelines):
-                    if pipeline.operator.is_removed:
+                    if pipeline.state == "closed":
                         self._pipelines.remove(pipeline)
                     else:
                         pipeline.run_on(member)
@@ -233,6 +276,8 @@ class SharedHandlers:
     def _stand_by(self) -> None:
         for handler in list(self._handlers.values()):
             handler.stand_by()
+        for pipeline in list(self._pipelines):
+            pipeline.stand_by()
 
     def _check_list(self, scope: Scope) -> None:
         """Report the handlers that this replica has, and the one that runs the handlers has not."""

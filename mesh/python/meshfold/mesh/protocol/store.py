@@ -44,6 +44,7 @@ __all__ = (
     "SIZE_BYTES",
     "SIZE_BYTES_MIN",
     "Acknowledge",
+    "Acknowledged",
     "Anchor",
     "AskGeneration",
     "AskSchema",
@@ -487,9 +488,17 @@ class Acknowledge(ChangeRequest, frozen=True):
     route: str
     incarnation: _Tag
     seq: Count
-    level: Literal["stored", "replicated"]
+    #: `read` only asks whether the producer waits for `stored`
+    level: Literal["read", "stored", "replicated"]
     #: the timestamp of a snapshot, if `seq` counts its parts instead. A link cannot see which events they replace
     snapshot: int = 0
+
+
+class Acknowledged(Record, frozen=True):
+    """The answer of a producer."""
+
+    #: whether it waits until one of these events is `stored`
+    is_awaited: bool = False
 
 
 class FetchChunk(Record, frozen=True):
@@ -669,7 +678,7 @@ DURABLE_STORE: Final = Call(
 DURABLE_ACKNOWLEDGE: Final = Call(
     "durable_acknowledge",
     Acknowledge,
-    Nothing,
+    Acknowledged,
     answered_by="node",
     timeout_s=5.0,
     repeatable=True,

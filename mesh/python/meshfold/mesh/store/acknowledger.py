@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from itertools import compress
 from typing import Any, Final, NamedTuple
 
@@ -38,10 +39,16 @@ class _Mark(NamedTuple):
 
 
 class Acknowledger:
-    """Acknowledges for one reader."""
+    """Acknowledges for one reader.
 
-    def __init__(self, log: DurableLog, route: Route[Any]) -> None:
+    :param on_awaited: with this, the positions are not saved yet. It is called if a producer waits for that
+    """
+
+    def __init__(
+        self, log: DurableLog, route: Route[Any], on_awaited: Callable[[], object] | None = None
+    ) -> None:
         self._log = log
+        self._on_awaited = on_awaited
         self._route = route
         self._saved = Position()
         self._was_saved = asyncio.Event()
@@ -91,7 +98,10 @@ class Acknowledger:
         if producer.address != route.address:
             route = route.at(parse_address(producer.address))
         try:
-            await self._log.acknowledge(route, producer.tag, mark.incarnation, mark.seq, "stored")
+            if self._on_awaited is None:
+                await self._log.acknowledge(route, producer.tag, mark.incarnation, mark.seq, "stored")
+            elif await self._log.acknowledge(route, producer.tag, mark.incarnation, mark.seq, "read"):
+                self._on_awaited()
         except MeshfoldError:
             return False
         return True

@@ -67,6 +67,11 @@ class MergedBatches:
         self._read_until_s: float | None = None
 
     @property
+    def has_own_rows(self) -> bool:
+        """See `Follower.has_own_rows`."""
+        return self._own.has_outboxes and not self._own.is_idle
+
+    @property
     def _is_cut_off(self) -> bool:
         entries = self._broker.entries
         return self._now() - entries.heard_at > UNHEARD_S or not (entries.is_open or self._hears_voters())
@@ -210,6 +215,11 @@ class Follower:
         Without a broker it advances only if this node has an outbox of each route, and no other writer is known.
         """
         return self._batches.read_until_s
+
+    @property
+    def has_own_rows(self) -> bool:
+        """Whether this node's outboxes have events that it has not returned yet."""
+        return isinstance(self._batches, MergedBatches) and self._batches.has_own_rows
 
     def lag(self) -> Lag:
         """Return how far the next batch is behind."""

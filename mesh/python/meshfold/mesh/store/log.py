@@ -114,7 +114,7 @@ class _LocalParts:
     scope: Scope
     outboxes: LocalOutboxes
     #: takes the acknowledgements of this node's consumers
-    on_acknowledged: Callable[[Acknowledge], None] | None = None
+    on_acknowledged: Callable[[Acknowledge], bool] | None = None
     declaring: asyncio.Semaphore = field(default_factory=partial(asyncio.Semaphore, DECLARING_MAX))
 
 
@@ -181,7 +181,7 @@ class DurableLog:
         """The outboxes of this node, which its followers read."""
         return self._local.outboxes
 
-    def on_acknowledged(self, take: Callable[[Acknowledge], None]) -> None:
+    def on_acknowledged(self, take: Callable[[Acknowledge], bool]) -> None:
         """Let a function take what `acknowledge` has for this node itself."""
         self._local.on_acknowledged = take
 
@@ -527,24 +527,24 @@ class DurableLog:
         producer: bytes,
         incarnation: bytes,
         seq: int,
-        level: Literal["stored", "replicated"],
+        level: Literal["read", "stored", "replicated"],
         snapshot: int = 0,
-    ) -> None:
+    ) -> bool:
         """Tell a producer that its events up to a number have reached a level. Nothing happens if it is not a node.
 
         :param snapshot: see `Acknowledge`
+        :returns: `Acknowledged.is_awaited`
         :raises TransportTimeout: if it does not answer
         """
         identity = self._trust.directory.lookup(producer)
         query = Acknowledge(route.address, incarnation, seq, level, snapshot)
-        if (
-            producer == self._me.identity.tag
-            and level == "stored"
-            and self._local.on_acknowledged is not None
-        ):
-            self._local.on_acknowledged(query)
-        elif identity is not None:
-            await self._requester.ask(identity, DURABLE_ACKNOWLEDGE, query)
+        take = self._local.on_acknowledged
+        if producer == self._me.identity.tag and level != "replicated" and take is not None:
+            return take(query)
+        return (
+            identity is not None
+            and (await self._requester.ask(identity, DURABLE_ACKNOWLEDGE, query)).is_awaited
+        )
 
 
 def _stored_bytes(route: Route[Any], size_bytes: int) -> int:

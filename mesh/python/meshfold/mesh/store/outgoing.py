@@ -237,6 +237,10 @@ class DurableShare(Bridge):
         await poll_until(partial(self.has_staged, self.hurry()))
         await self.writer.wait_until_written()
 
+    def awaits_stored(self, seq: int) -> bool:
+        """Return whether a call of `reached` would return if a consumer had stored the events up to a number."""
+        return self._waiters.has("stored", seq)
+
     def acknowledged(self, level: str, seq: int, snapshot: int = 0) -> None:
         """Note that a reader or a link has the events up to a number, or so many parts of a snapshot."""
         if snapshot:

@@ -25,9 +25,8 @@ from meshfold.mesh.member.enrolment.link_grants import carries
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.route_rows import OutboxRow
-from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
+from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge, Acknowledged
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.cursor import note_key
@@ -174,6 +173,14 @@ class DurableRoutes:
             self._me, self._records, self._scope, self.log, self.committer, route, options, graph
         )
         scope.defer(bridge.close)
+        bridge.start()
+        return bridge
+
+    def read_latest(self, scope: Scope, route: Route[Any], graph: Graph) -> Bridge:
+        """Read the latest values of a route into a graph of one pipeline, until the scope closes."""
+        options = ReadOptions("latest", None, None)
+        options.check_fit(route)
+        bridge = LatestRead(graph, self._me.clock, self._records.refusals, scope, self.log, route, options)
         bridge.start()
         return bridge
 
@@ -332,20 +339,24 @@ class DurableRoutes:
                 item=route.text,
             )
 
-    async def _acknowledge(self, sender: Identity, query: Acknowledge) -> Nothing:
+    async def _acknowledge(self, sender: Identity, query: Acknowledge) -> Acknowledged:
         # A reader of metadata does not have the events, and only a link knows what another site has.
         book = self._trust.book
         address = Address.parse(query.route)
         allowed = carries(book.grants_of(sender.tag), address.text) or (
-            query.level == "stored" and book.probe(sender.tag, Action.PAYLOAD_OPEN, address).allowed
+            query.level != "replicated" and book.probe(sender.tag, Action.PAYLOAD_OPEN, address).allowed
         )
-        if allowed:
-            self._note_acknowledged(query)
-        return NOTHING
+        return Acknowledged(allowed and self._note_acknowledged(query))
 
-    def _note_acknowledged(self, query: Acknowledge) -> None:
-        if query.route in self._shares and query.incarnation == self._me.graph.incarnation:
-            self._shares[query.route].acknowledged(query.level, query.seq, query.snapshot)
+    def _note_acknowledged(self, query: Acknowledge) -> bool:
+        """Return `Acknowledged.is_awaited`."""
+        share = self._shares.get(query.route)
+        if share is None or query.incarnation != self._me.graph.incarnation:
+            return False
+        if query.level == "read":
+            return share.awaits_stored(query.seq)
+        share.acknowledged(query.level, query.seq, query.snapshot)
+        return False
 
 
 async def _close_together(bridges: Mapping[str, Bridge]) -> None:

@@ -61,6 +61,10 @@ class Waiters:
             self._time_out_at(deadline)
         return waiter.done
 
+    def has(self, level: Level, seq: int) -> bool:
+        """Return whether one waits for a level, and for no event after a number."""
+        return any(waiter.level == level and waiter.seq <= seq for waiter in self._waiters)
+
     def answer(self) -> None:
         """Answer those whose events have come far enough, or never will."""
         if self._waiters:

@@ -121,8 +121,11 @@ class DiskCheckpoints(Checkpoints):
     ) -> None:
         """See `Checkpoints.commit`. It waits while an outbox is full, and while the disk fails."""
         rows = await self._outputs.stage(outputs, origin)
+        latest = [
+            one for one in outputs if self._outputs.is_forwarded(one) and not self._outputs.is_live(one)
+        ]
         create = self.state.snapshot if self.wants_snapshot() else self.state.change
-        record = create(0, self.state.number + 1, parts, [])
+        record = create(0, self.state.number + 1, parts, latest)
         data = self._cipher.encrypt(msgspec.msgpack.encode(record))
         self._unwritten = _Transaction(record, [*rows, Row(self._key, record.number, 0, 0, data)])
         await self._write_patiently()
@@ -148,7 +151,8 @@ class DiskCheckpoints(Checkpoints):
     async def send(
         self, outputs: list[OutputBatch], origin: Origin, lost: Callable[[], list[OutputBatch]]
     ) -> None:
-        """Do nothing, because the outboxes send what `commit` has written."""
+        """Forward the outputs without an outbox. The outboxes already send what `commit` has written."""
+        await self._outputs.forward(outputs, origin)
 
     async def close(self) -> None:
         """Finish a write that was interrupted, so that the outboxes agree with the disk."""

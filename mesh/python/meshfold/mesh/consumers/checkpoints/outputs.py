@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
-from meshfold.core import Route
+from meshfold._native import batch_events
+from meshfold.core import Graph, Route
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import TooLarge
+from meshfold.core.errors import TooLarge, WouldBlock
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch
 from meshfold.mesh.store import Origin
 from meshfold.mesh.store.downstream import poll_until
@@ -15,29 +19,40 @@ from meshfold.mesh.store.entry import EntryHeader
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.routes import DurableRoutes
 from meshfold.mesh.store.row_log import Row
+from meshfold.mesh.store.writer import RouteWriter
 
 __all__ = ("Outputs",)
 
 #: A larger batch cannot be sealed.
 BATCH_BYTES_MAX: Final = 60 * 1024 * 1024
+#: Seconds that closing waits for the broker.
+CLOSE_S: Final = 3.0
 
 
 class Outputs:
-    """A writer for each output route, for all tasks of the consumer. The writers also run while this node stands by.
+    """A writer for each output with a history, for all tasks of the consumer. The writers also run while this node stands by.
 
+    Live outputs and latest values are **forwarded** instead: published in the node's graph, which shares them.
+
+    :param graph: that of the node
     :param send_early: whether a row may be sent while it is being written, because its checkpoint is already stored
     """
 
     def __init__(
         self,
+        graph: Graph,
         durable: DurableRoutes,
         scope: Scope,
         consumer: str,
-        routes: Iterable[Route[Any]],
+        routes: Sequence[Route[Any]],
         *,
         send_early: bool,
     ) -> None:
+        self._graph = graph
+        self._log = durable.log
+        self._earlier = durable.earlier
         self._committer = durable.committer
+        self._forwarded = {route.address: route for route in routes if not route.has_history}
         sending = scope.child("outputs")
         #: by address
         self.writers = {
@@ -49,14 +64,19 @@ class Outputs:
                 send_early=send_early,
             )
             for route in routes
+            if route.has_history
         }
         scope.defer(self._save)
         scope.defer(sending.close)
+        scope.defer(self._wait_until_sent)
 
     async def open(self) -> None:
         """Continue with the outboxes of earlier runs. It may be repeated. Raises as `LocalStore`."""
         for writer in self.writers.values():
             if not writer.outbox.is_open:
+                await self._earlier.hand_over(
+                    writer.route, ShareOptions.of(writer.route), writer.outbox.rows.name
+                )
                 await writer.outbox.open()
                 self._committer.outputs.append(writer)
                 writer.start()
@@ -66,6 +86,7 @@ class Outputs:
 
         :raises TooLarge: if a batch cannot be stored; none was added
         """
+        outputs = [output for output in outputs if output.address in self.writers]
         for output in outputs:
             if output.size_bytes > BATCH_BYTES_MAX:
                 raise TooLarge(
@@ -78,12 +99,51 @@ class Outputs:
         header = EntryHeader(0, origin)
         return [self.writers[output.address].seal(output, header, output.schema_id) for output in outputs]
 
+    def is_live(self, output: OutputBatch) -> bool:
+        """Return whether a batch is for a live route, so that no later run may send it again."""
+        route = self._forwarded.get(output.address)
+        return route is not None and not route.is_durable
+
+    def is_forwarded(self, output: OutputBatch) -> bool:
+        """Return whether a batch is for `forward`."""
+        return output.address in self._forwarded
+
+    async def forward(self, outputs: Sequence[OutputBatch], origin: Origin) -> None:
+        """Publish the batches that have no writer. Return when the latest values among them are on the disk."""
+        must_wait = False
+        for output in outputs:
+            route = self._forwarded.get(output.address)
+            if route is None or output.schema_id != route.schema.id:
+                continue
+            must_wait |= route.is_durable and route.delay is None
+            for event in batch_events(
+                route, output.meta, output.payload, origin.producer, origin.incarnation, ()
+            ):
+                try:
+                    self._graph.try_publish(
+                        route, event.value, key=event.key, time=event.time, parents=[event]
+                    )
+                except WouldBlock:
+                    await self._graph.apublish(
+                        route, event.value, key=event.key, time=event.time, parents=[event]
+                    )
+        if must_wait:
+            await self._committer.wait_for_outputs()
+
     def written(self) -> None:
         """Let the outboxes send the rows that `stage` has returned."""
         for writer in self.writers.values():
             if writer.outbox.written < writer.outbox.last:
                 writer.outbox.written = writer.outbox.last
                 writer.outbox.notify()
+
+    async def _wait_until_sent(self) -> None:
+        """The next run sends what takes longer."""
+        if self._log.reachable and self._log.policy_sync.hears_voters:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_S):
+                    for writer in self.writers.values():
+                        await writer.outbox.until(partial(_is_sent, writer))
 
     async def _save(self) -> None:
         """Write the rest to the disk."""
@@ -93,3 +153,7 @@ class Outputs:
                     await self._committer.commit()
                 self._committer.remove_output(writer, complete=True)
                 await writer.save()
+
+
+def _is_sent(writer: RouteWriter) -> bool:
+    return writer.outbox.sent >= writer.outbox.written or writer.refusal is not None

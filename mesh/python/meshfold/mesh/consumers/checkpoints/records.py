@@ -144,6 +144,13 @@ class JournalState:
             for name, part in parts.items()
         )
 
+    def changed_bytes(self, parts: SavedParts) -> int:
+        """Return about how many bytes `change` would have for these parts."""
+        return sum(
+            len(part.data) if isinstance(part, Increment) else len(part) * (part != self.parts.get(name))
+            for name, part in parts.items()
+        )
+
     def change(self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]) -> JournalRecord:
         """Return the record after which the state has these parts. It has only those that differ."""
         changed: dict[str, bytes | None] = {name: None for name in self.parts if name not in parts}

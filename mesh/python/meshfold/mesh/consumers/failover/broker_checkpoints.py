@@ -108,7 +108,7 @@ class BrokerCheckpoints(Checkpoints):
         """See `Checkpoints.commit`."""
         added_bytes = self.state.added_bytes(parts) + sum(output.size_bytes for output in outputs)
         self.journal.limit.note_events(events, added_bytes)
-        await self.journal.commit(parts, outputs)
+        await self.journal.commit(parts, [output for output in outputs if not self._outputs.is_live(output)])
 
     async def send(
         self, outputs: list[OutputBatch], origin: Origin, lost: Callable[[], list[OutputBatch]]
@@ -117,6 +117,9 @@ class BrokerCheckpoints(Checkpoints):
         token = self.lease.token.number
         for output in outputs:
             self.lease.check()
+            if self._outputs.is_forwarded(output):
+                await self._outputs.forward([output], origin)
+                continue
             if (writer := self._outputs.writers.get(output.address)) is not None:
                 await writer.append(output, EntryHeader(token, origin), output.schema_id)
                 continue

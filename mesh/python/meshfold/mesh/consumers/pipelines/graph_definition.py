@@ -6,13 +6,16 @@ import asyncio
 import contextlib
 import os
 from collections.abc import AsyncGenerator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec import structs
 
+from meshfold.core import EventStream
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import TooLarge
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold.mesh.consumers.pipelines.live_inputs import subscribe
 from meshfold.mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold.mesh.consumers.pipelines.task import TaskSpec
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
@@ -45,7 +48,20 @@ class GraphDefinition(TaskDefinition):
         self.outputs = spec.outputs
         self.state_bytes = spec.state_bytes
         self.inbox_bytes = spec.inbox_bytes
+        self.live_inputs = spec.live_inputs
         self._last_run = _EndedRun()
+        #: of its live inputs, if they outlast its runs
+        self._streams: list[EventStream[Any]] | None = None
+
+    def prepare(self, context: RunContext) -> None:
+        """Subscribe to the live inputs now, so that the task gets what the program publishes next."""
+        self._streams = self._subscribe(context, context.scope)
+
+    def _subscribe(self, context: RunContext, scope: Scope) -> list[EventStream[Any]]:
+        streams = subscribe(context.me.graph, self.live_inputs)
+        for stream in streams:
+            scope.defer(stream.close)
+        return streams
 
     def with_idle_partition(self) -> Sequence[TaskDefinition] | None:
         """See `TaskDefinition.with_idle_partition`."""
@@ -68,8 +84,17 @@ class GraphDefinition(TaskDefinition):
         )
         seeking = None if head.position or spec.start is None else Seeking.of(spec.start)
         position = head.position_in(spec.inputs, 0 if spec.start is None else spec.start.since_ns)
-        async with graph.graph, context.log.follow(spec.inputs, position, own=False) as follower:
+        async with (
+            graph.graph,
+            context.log.follow(spec.inputs, position, own=checkpoints.is_local) as follower,
+            context.scope.child("run") as scope,
+        ):
             inputs = TaskInputs(context, follower, graph, seeking)
+            if self.live_inputs:
+                streams = self._subscribe(context, scope) if self._streams is None else self._streams
+                await inputs.live.start(
+                    context, scope, self.live_inputs, streams, lambda: follower.read_until_s
+                )
             steps = StepRunner(
                 context.scope, context.turns, graph, inputs, self._judge_trial(head, checkpoints)
             )

@@ -12,6 +12,7 @@ from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import NotLeader, SchemaMismatch
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold.mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, CheckpointPace
 from meshfold.mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold.mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph
@@ -19,13 +20,14 @@ from meshfold.mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store import Position
+from meshfold.mesh.store.downstream import poll_until
 
 __all__ = ("GraphRunner",)
 
-#: Seconds after which progress without outputs is committed. The next run reads these inputs again.
-QUIET_COMMIT_S: Final = 1.0
-#: The same while a timer waits, because the next run should know for how long.
+#: Seconds between two checkpoints while a timer waits, because the next run should know for how long.
 TIMER_COMMIT_S: Final = 5.0
+#: Seconds that a closing task may still spend on the events of its own node.
+DRAIN_S: Final = 1.0
 
 
 class GraphRunner(TaskRunner):
@@ -62,6 +64,11 @@ class GraphRunner(TaskRunner):
         self._committed_events = 0
         #: where the next run begins, if that is to be elsewhere
         self._moved_to: Position | None = None
+        self._committed_letters = len(graph.dead)
+        acknowledged = graph.spec.inputs if graph.spec.acknowledges else ()
+        self._pace = CheckpointPace(
+            context.log, acknowledged, inputs.position, self._commit_now, graph.shortest_delay_s
+        )
 
     @property
     def spec(self) -> TaskSpec:
@@ -99,7 +106,7 @@ class GraphRunner(TaskRunner):
         try:
             await self._send([*(self.task.store_lost() if has_lost_data else ()), *checkpoints.state.outputs])
             await first_of(
-                self._commit_all(), self._read_all(), checkpoints.maintain(lambda: self._commit_in(0.0))
+                self._commit_all(), self._read_all(), self._pace.run(), checkpoints.maintain(self._commit_now)
             )
         finally:
             self._ended = True
@@ -143,7 +150,12 @@ class GraphRunner(TaskRunner):
         await done
 
     async def flush(self) -> None:
-        """See `TaskRunner.flush`."""
+        """See `TaskRunner.flush`. First it processes what its own node has just published."""
+        if self.checkpoints.is_local:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(DRAIN_S):
+                    await self._context.durable.committer.wait_for_outputs()
+                    await poll_until(lambda: not self.inputs.has_own_events)
         if self._commit_at is not None or self.state.has_outputs:
             await self.commit()
 
@@ -161,6 +173,14 @@ class GraphRunner(TaskRunner):
         at = asyncio.get_running_loop().time() + seconds
         self._commit_at = at if self._commit_at is None else min(at, self._commit_at)
         self._wake.set()
+
+    def _commit_now(self) -> None:
+        self._commit_in(0.0)
+
+    @property
+    def _has_new_dead_letters(self) -> bool:
+        """Whether commands would show a count that a crash takes back."""
+        return len(self.state.dead) != self._committed_letters
 
     def _is_full(self) -> bool:
         """Whether the next checkpoint has as much as it should."""
@@ -192,8 +212,10 @@ class GraphRunner(TaskRunner):
                 steps.caught_up()
             if steps.has_stopped or self._is_full() or (was_on_trial and self.state.head.trial is None):
                 self._commit_in(0.0)
-            elif piece is not None or done_bytes != self.inputs.done_bytes:
-                self._commit_in(QUIET_COMMIT_S)
+            elif (piece is not None and piece.needs_checkpoint) or done_bytes != self.inputs.done_bytes:
+                self._commit_in(QUIET_S_MIN if self._has_new_dead_letters else self._pace.postpone())
+            elif piece is not None and self.state.has_outputs:
+                self._wake.set()
 
     async def _commit_all(self) -> None:
         loop = asyncio.get_running_loop()
@@ -201,11 +223,13 @@ class GraphRunner(TaskRunner):
             async with self._steps.between_steps:
                 timer_s = self.state.advance()
             if timer_s is not None:
-                self._commit_in(TIMER_COMMIT_S)
+                self._commit_in(max(TIMER_COMMIT_S, self._pace.quiet_s))
+            if (delay_s := self.state.output_delay_s) is not None:
+                self._commit_in(delay_s)
             self._wake.clear()
             self.check_room()
             commit_s = None if self._commit_at is None else self._commit_at - loop.time()
-            if self.state.has_outputs or (commit_s is not None and commit_s <= 0):
+            if commit_s is not None and commit_s <= 0:
                 is_last = self._steps.has_stopped
                 began = loop.time()
                 hurries = self._is_full() or self._steps.is_on_trial or is_last or self.checkpoints.is_local
@@ -231,6 +255,8 @@ class GraphRunner(TaskRunner):
         events = self._steps.taken - self._committed_events
         self._committed_bytes += read_bytes
         self._committed_events += events
+        self._committed_letters = len(self.state.dead)
+        changed_bytes = self.checkpoints.state.changed_bytes(parts) if events else None
         self._commit_at = None
         self.check_room()
 
@@ -250,10 +276,11 @@ class GraphRunner(TaskRunner):
         await self._send(outputs)
         if self.checkpoints.state.outputs:
             # Record that they are sent, so that no later run sends them again after they have expired.
-            self._commit_in(QUIET_COMMIT_S)
+            self._commit_in(QUIET_S_MIN)
 
         # 5. Release the inputs.
         self.checkpoints.consumed(read_seq, read_bytes)
+        self._pace.committed(position, changed_bytes)
 
     def _capture(self, position: bytes) -> tuple[SavedParts, list[OutputBatch]]:
         checkpoints = self.checkpoints

@@ -13,9 +13,9 @@ from meshfold.core.shapes.join_plan import JoinExplanation, JoinPlan
 from meshfold.mesh.consumers.consumer import Consumer
 from meshfold.mesh.consumers.options import ConsumerOptions
 from meshfold.mesh.consumers.pipelines.definitions import pipeline_tasks
+from meshfold.mesh.consumers.pipelines.graph_definition import GraphDefinition
 from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold.mesh.consumers.pipelines.shuffle import Key
-from meshfold.mesh.consumers.runner import TaskDefinition
 
 __all__ = ("MeshJoinPlan",)
 
@@ -29,7 +29,7 @@ class MeshJoinPlan:
         left: JoinInput,
         right: JoinInput,
         within: EventDuration | None,
-        start: Callable[[Sequence[TaskDefinition]], Consumer],
+        start: Callable[[Sequence[GraphDefinition]], Consumer],
         *,
         afresh: bool,
     ) -> None:

@@ -60,14 +60,23 @@ class OperatorWiring:
     inner: frozenset[Route[Any]] = frozenset()
     #: whether a stage gives events another key
     changes_keys: bool = False
+    #: the inputs without a history. `inputs` has the others
+    live_inputs: tuple[Route[Any], ...] = ()
 
     @classmethod
     def of(
-        cls, name: str, build: Build, outputs: Iterable[Route[Any]] | None, *, afresh: bool = False
+        cls,
+        name: str,
+        build: Build,
+        outputs: Iterable[Route[Any]] | None,
+        *,
+        afresh: bool = False,
+        inputs: Iterable[Route[Any]] | None = None,
     ) -> OperatorWiring:
         """Call the function on an empty graph, to see what it installs.
 
-        :raises WiringError: if it reads no route, or installs something whose state cannot be saved
+        :param inputs: None is all routes of the mesh that it reads
+        :raises WiringError: if it reads no durable route, or installs something whose state cannot be saved
         """
         if is_async(build):
             raise WiringError(f"the function of {name} is async", fix="use a plain function", item=name)
@@ -78,18 +87,27 @@ class OperatorWiring:
             inner = _routes_of_networks(name, graph)
             public = [r for r in part.output_routes if _is_public(r) and r not in inner]
             written = tuple(public if outputs is None else outputs)
-            inputs = tuple(r for r in part.input_routes if _is_public(r) and r not in (*written, *inner))
+            public = [r for r in part.input_routes if _is_public(r) and r not in (*written, *inner)]
+            read = tuple(dict.fromkeys(public if inputs is None else inputs))
+            live = tuple(r for r in read if not r.has_history)
+            inputs = tuple(r for r in read if r.has_history)
+            if live and not inputs:
+                raise WiringError(
+                    f"{live[0].text} has no history, so {name} would have no offset",
+                    fix='declare the route with keep="7d"',
+                    item=live[0].text,
+                )
             if not inputs:
                 raise WiringError(
                     f"{name} reads no route",
                     fix="install operators on the graph that the function gets",
                     item=name,
                 )
-            _check_placeholders(name, inputs, written)
+            _check_placeholders(name, read, written)
             timed = tuple(r for r in inputs if wants_progress(graph, r))
             changes_keys = any(_sets_key(stage) for one in graph.operators() for stage in one.stages)
             routes = tuple(known_routes(graph))
-            return cls(build, inputs, written, routes, afresh, None, timed, inner, changes_keys)
+            return cls(build, inputs, written, routes, afresh, None, timed, inner, changes_keys, live)
 
 
 def _sets_key(stage: StageInfo) -> bool:
@@ -154,6 +172,8 @@ def main_spec(options: ConsumerOptions, wiring: OperatorWiring) -> TaskSpec:
         wiring.routes,
         "a pipeline without partitions",
         options.state_bytes,
+        live_inputs=wiring.live_inputs,
+        acknowledges=True,
         start=options.reading(),
     )
 

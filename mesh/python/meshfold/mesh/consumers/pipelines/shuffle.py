@@ -117,6 +117,7 @@ def partitioned_specs(
                     _SHAPE,
                     state_bytes,
                     side_inputs=side_inputs,
+                    live_inputs=wiring.live_inputs,
                     inbox_bytes=STOPPED_WINDOW_BYTES + WINDOW_BYTES + state_bytes,
                 )
                 for task in names

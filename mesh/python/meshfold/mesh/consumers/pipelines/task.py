@@ -60,6 +60,8 @@ class Piece:
     lacking: tuple[Route[Any], ...] = ()
     #: the address of its side input, if this version does not have that. The task passes over it
     unknown_input: str = ""
+    #: False if the next run does not need to know of it
+    needs_checkpoint: bool = True
 
     @property
     def size(self) -> int:
@@ -176,6 +178,10 @@ class TaskSpec:
     side_inputs: tuple[Route[Any], ...] = ()
     #: of a partition: the size of its inbox
     inbox_bytes: int = 0
+    #: the inputs without an offset; see `live_inputs.py`
+    live_inputs: tuple[Route[Any], ...] = ()
+    #: whether its checkpoints answer the producers that wait for `until="stored"`
+    acknowledges: bool = False
     #: where it begins without a checkpoint; None is the first stored event
     start: ReadOptions | None = None
 

@@ -11,6 +11,7 @@ import msgspec
 
 from meshfold._native import declare, guard_batch, known_routes, published, restore
 from meshfold.core import Graph, Route, Schema
+from meshfold.core.durations import to_seconds
 from meshfold.core.errors import StoreDamaged, TooLarge, WiringError
 from meshfold.core.links.tap import Tap
 from meshfold.core.ports import Clock
@@ -142,6 +143,10 @@ class TaskGraph:
         self.leave_room(sum(map(len, saved.values())))
         #: the mean size of an event in the last commit that had some, by route
         self._event_bytes = dict.fromkeys(spec.outputs, UNKNOWN_EVENT_BYTES)
+        self._delays_s = {
+            route: to_seconds(route.delay or 0, "delay") if route.has_history else 0.0
+            for route in spec.outputs
+        }
         self._clock.step()
         routes = self._declare_routes()
         # What a task publishes while it is made counts only the first time.
@@ -172,6 +177,16 @@ class TaskGraph:
     def has_outputs(self) -> bool:
         """Whether events wait for a commit."""
         return any(tap.pending for tap in self._taps.values())
+
+    @property
+    def output_delay_s(self) -> float | None:
+        """How long they may wait, by the `delay` of their routes. None if there are none."""
+        return min((self._delays_s[route] for route, tap in self._taps.items() if tap.pending), default=None)
+
+    @property
+    def shortest_delay_s(self) -> float:
+        """The shortest `delay` of its outputs."""
+        return min(self._delays_s.values(), default=0.0)
 
     @property
     def output_bytes(self) -> int:

@@ -19,6 +19,7 @@ from meshfold.core.errors import DecodeError, SchemaMismatch
 from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.consumers.checkpoints.records import FRAME_BYTES
 from meshfold.mesh.consumers.dead_letters import Letter
+from meshfold.mesh.consumers.pipelines.live_inputs import LiveInputs
 from meshfold.mesh.consumers.pipelines.packed import converted_pieces
 from meshfold.mesh.consumers.pipelines.side_reader import SideReader
 from meshfold.mesh.consumers.pipelines.task import (
@@ -88,6 +89,9 @@ class TaskInputs:
         clock = context.me.clock
         reject = context.records.refusals.reject
         self._seeking = seeking
+        self.live = LiveInputs(graph.graph)
+        #: whether the last piece is from there
+        self._is_live = False
         self.follower = follower
         #: the entry of the last batch that is done, and the bytes of all batches that are
         self.done_seq = 0
@@ -112,6 +116,11 @@ class TaskInputs:
     def caught_up(self) -> bool:
         """Whether all is done that the broker is known to have."""
         return self._in_hand is None and self.follower.caught_up and not self.follower.entries.has_more
+
+    @property
+    def has_own_events(self) -> bool:
+        """Whether it may have events of this node that are not done."""
+        return self._in_hand is not None or self.follower.has_own_rows
 
     def position(self) -> Position:
         """Return where a successor has to read on."""
@@ -147,6 +156,7 @@ class TaskInputs:
         :raises WiringError: if an input has snapshots
         """
         self._redriven = None
+        self._is_live = False
         dead = self._graph.dead
         if (letter := next(dead.redriven(), None)) is not None and (
             event := dead.event_of(letter)
@@ -158,7 +168,10 @@ class TaskInputs:
             await asyncio.sleep(FULL_S)
             return None
         if self._in_hand is None:
-            if (found := await self._poll()) is None:
+            if self.live.pieces:
+                self._is_live = True
+                return self.live.pieces[0]
+            if (found := await (self._poll_until_live() if self._spec.live_inputs else self._poll())) is None:
                 return None
             batch, anchor = found
             if self._reads_inbox:
@@ -170,6 +183,23 @@ class TaskInputs:
             for piece in in_hand.pieces:
                 self._graph.dead.remove_those_of(piece.events[self._graph.side_inputs.count_taken(piece) :])
         return await self._next_piece()
+
+    async def _poll_until_live(self) -> tuple[Batch, Anchor] | None:
+        """Poll in this task, because no checkpoint may be taken between reading a batch and having it in hand."""
+        loop = asyncio.get_running_loop()
+
+        def interrupt() -> None:
+            self.live.on_arrival = int
+            timeout.reschedule(loop.time())
+
+        try:
+            async with asyncio.timeout(None) as timeout:
+                self.live.on_arrival = interrupt
+                return await self._poll()
+        except TimeoutError:
+            return None
+        finally:
+            self.live.on_arrival = int
 
     async def _poll(self) -> tuple[Batch, Anchor] | None:
         """Return the next batch, and the entry before it."""
@@ -210,6 +240,8 @@ class TaskInputs:
             if self._graph.task.late_events() > redriven.late_before:
                 self._graph.task.bury(redriven.event, redriven.description, TOO_LATE)
             self._graph.dead.remove([redriven.letter])
+        elif self._is_live:
+            self.live.done(count)
         elif self._side_reader.pieces:
             self._side_reader.done(count)
         elif (in_hand := self._in_hand) is not None:
