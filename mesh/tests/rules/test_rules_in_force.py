@@ -233,7 +233,7 @@ async def test_a_right_that_is_taken_away_ends_with_its_keys_and_the_others_are_
     await mesh.stop("ctl-2")
     alarms = values_at(panel, ALARMS)
     await panel.read(ALARMS).ready()
-    controller.read(reading("gw-1"))
+    controller.read(reading("gw-1", None))
     await mesh.advance(2)
     parts = parts_of(controller)
     parts.sealing.keyring.key_for("d", reading("gw-1").addr, parts.me.clock.now_ms())
@@ -249,7 +249,7 @@ async def test_a_right_that_is_taken_away_ends_with_its_keys_and_the_others_are_
 
     returned = await mesh.restart("ctl-2")
     with pytest.raises(GrantDenied):
-        await returned.read(reading("gw-1")).ready()
+        await returned.read(reading("gw-1", None)).ready()
     assert len(await grants_by_rules(mesh, "ctl-2")) == 1
 
 
