@@ -72,6 +72,19 @@ def test_a_mistake_or_a_reach_too_far_is_one_error(tmp_path: Path, old: str, new
     assert error in str(only) and "sesame" not in str(only)
 
 
+def test_a_route_has_the_options_that_it_has_in_python(tmp_path: Path) -> None:
+    entry = '[routes.%s]\naddress = "gateway/line-7/%s"\nschema = "float"\n%s\n'
+    stored = 'keep_bytes = 2097152\nkeep_events = 9\ndelay = "10s"\ncompress = true'
+    routes = plan_of(
+        tmp_path, EXAMPLE + entry % ("a", "a", stored) + entry % ("b", "b", "latest = true")
+    ).routes
+    a = routes["a"]
+    assert (a.keep, a.keep_bytes, a.keep_events, a.delay, a.compress) == ("7d", 2**21, 9, "10s", True)
+    assert (routes["b"].keep, routes["b"].latest) == (None, True)
+    (error,) = plan_of(tmp_path, EXAMPLE + entry % ("a", "a", "keep_bytes = 5")).errors
+    assert "keep_bytes cannot be 5" in str(error)
+
+
 def test_tags_are_not_read_from_the_folder_of_secrets(tmp_path: Path) -> None:
     source = '[sources.press]\nuse = "modbus"\ninto = "weights"\nconfig = { url = "rtu:///dev/ttyS0", tags = "%s" }\n'
     (tmp_path / "tags.csv").write_text("key,coil\na,0\n")

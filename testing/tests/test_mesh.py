@@ -73,10 +73,13 @@ async def test_a_cut_can_be_one_way(mesh: SimulatedMesh, sensor: mf.Node) -> Non
 
 
 async def test_a_delay_holds_events_back(mesh: SimulatedMesh, sensor: mf.Node) -> None:
-    values = await reader(mesh)
+    level = mf.route("sensor/line/level", int)
+    values = list[int]()
+    await sensor.share(level).ready()
+    await (await mesh.start("reader")).on(level, name="table")(values.append).ready()
     with mesh.delay("reader", "400ms"):
         begun_s = mesh.elapsed_s
-        sensor.graph.publish(COUNTS, 1)
+        sensor.graph.publish(level, 1)
         await mesh.until(lambda: values)
         assert mesh.elapsed_s - begun_s == pytest.approx(0.4, abs=0.05)
 
