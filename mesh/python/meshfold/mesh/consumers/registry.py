@@ -51,7 +51,7 @@ class ConsumerRegistry:
         """Run the tasks of a consumer, or with failover become a candidate for them. Raises as `Node.pipeline`."""
         name = options.name
         with self._lock:
-            self._consumers = {one.name: one for one in self._open()}
+            self._consumers = {known.name: known for known in self._open()}
             if name in self._consumers:
                 raise WiringError(
                     f"this node already has a consumer named {name}", fix="pass another name=", item=name
@@ -73,7 +73,9 @@ class ConsumerRegistry:
     def runners(self) -> list[TaskRunner]:
         """Return the tasks that this node runs."""
         consumers = list(self._consumers.values())
-        return [runner for one in consumers for runner in map(one.runner, one.running) if runner]
+        return [
+            runner for consumer in consumers for runner in map(consumer.runner, consumer.running) if runner
+        ]
 
     def task_rows(self) -> list[TaskRow]:
         """Return a row for each of them."""

@@ -122,7 +122,9 @@ class DiskCheckpoints(Checkpoints):
         """See `Checkpoints.commit`. It waits while an outbox is full, and while the disk fails."""
         rows = await self._outputs.stage(outputs, origin)
         latest = [
-            one for one in outputs if self._outputs.is_forwarded(one) and not self._outputs.is_live(one)
+            output
+            for output in outputs
+            if self._outputs.is_forwarded(output) and not self._outputs.is_live(output)
         ]
         create = self.state.snapshot if self.wants_snapshot() else self.state.change
         record = create(0, self.state.number + 1, parts, latest)

@@ -69,7 +69,9 @@ class CheckpointPace:
 
     async def run(self) -> None:
         """Talk to the producers until cancelled."""
-        await first_of(self._ask_producers(), *(one.run() for one in (*self._saved, *self._unsaved)))
+        await first_of(
+            self._ask_producers(), *(acknowledger.run() for acknowledger in (*self._saved, *self._unsaved))
+        )
 
     async def _ask_producers(self) -> None:
         while True:

@@ -105,7 +105,9 @@ class OperatorWiring:
                 )
             _check_placeholders(name, read, written)
             timed = tuple(r for r in inputs if wants_progress(graph, r))
-            changes_keys = any(_sets_key(stage) for one in graph.operators() for stage in one.stages)
+            changes_keys = any(
+                _sets_key(stage) for operator in graph.operators() for stage in operator.stages
+            )
             routes = tuple(known_routes(graph))
             return cls(build, inputs, written, routes, afresh, None, timed, inner, changes_keys, live)
 

@@ -171,9 +171,11 @@ class TaskInputs:
             if self.live.pieces:
                 self._is_live = True
                 return self.live.pieces[0]
-            if (found := await (self._poll_until_live() if self._spec.live_inputs else self._poll())) is None:
+            if (
+                polled := await (self._poll_until_live() if self._spec.live_inputs else self._poll())
+            ) is None:
                 return None
-            batch, anchor = found
+            batch, anchor = polled
             if self._reads_inbox:
                 self._count_lost_beginning(batch)
             self._graph.task.stored = StoredSpan(anchor.time_ns, batch.stored_ns)
