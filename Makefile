@@ -1,6 +1,6 @@
 # Every target works in a new clone. It first creates .venv and builds what has changed.
 .DEFAULT_GOAL := help
-.PHONY: help bootstrap packages up test test-slow soak test-deploy test-connectors test-library lint check imports clippy types \
+.PHONY: help bootstrap packages up test test-slow coverage soak test-deploy test-connectors test-library lint check imports clippy types \
 	fix hooks docs lock wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
@@ -16,6 +16,7 @@ help:
 	echo 'make up ARGS="..."    run a complete encrypted mesh on this machine (ARGS are those of "meshfold up")'
 	echo 'make test             run the Rust and Python tests'
 	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, a container, a browser'
+	echo 'make coverage         run the Python tests of "make test" and the slow simulated ones, and list what they do not cover'
 	echo 'make soak             run chaos, kills, the life test and fuzzing, and the longest tests'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
 	echo 'make test-connectors  test every connector against its real server, and a gateway through 50 kills'
@@ -45,6 +46,9 @@ test: bootstrap
 
 test-slow: bootstrap
 	$(PYTEST) $(PARALLEL) -m "slow and not soak and not peers" $(ARGS)
+
+coverage: bootstrap
+	$(PYTEST) $(PARALLEL) --cov --cov-context=test -m "(not slow or in_simulation) and not soak and not deploy and not peers" $(ARGS)
 
 soak: bootstrap
 	echo 'soak: long tests'

@@ -6,9 +6,15 @@ import gc
 import os
 import signal
 
+import pytest
 from leak_watch import pytest_runtest_makereport
 
-__all__ = ("pytest_collection_finish", "pytest_runtest_makereport", "pytest_xdist_auto_num_workers")
+__all__ = (
+    "pytest_collection_finish",
+    "pytest_itemcollected",
+    "pytest_runtest_makereport",
+    "pytest_xdist_auto_num_workers",
+)
 
 # Commands run with buffered output, as they do for users.
 os.environ.pop("PYTHONUNBUFFERED", None)
@@ -17,6 +23,12 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # A shell that starts us in its background lets Ctrl-C be ignored, and with us every process that a test starts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Let `-m` select the tests that run in the simulation."""
+    if "simulated_mesh" in getattr(item, "fixturenames", ()) or item.get_closest_marker("simulated"):
+        item.add_marker("in_simulation")
 
 
 def pytest_collection_finish() -> None:
