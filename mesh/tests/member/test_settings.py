@@ -102,6 +102,7 @@ def test_a_path_that_leads_nowhere_is_refused(tmp_path: Path) -> None:
     [
         ("MESHFOLD_LOG_LEVEL", "loud"),
         ("MESHFOLD_LOG_FORMAT", "xml"),
+        ("MESHFOLD_TEMPORARY_STATE", "perhaps"),
         ("MESHFOLD_HTTP", "8080"),
         ("MESHFOLD_HTTP", "h:x"),
         ("MESHFOLD_HTTP", "h:70000"),

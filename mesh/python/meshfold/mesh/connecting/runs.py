@@ -66,6 +66,12 @@ class ConnectorRuns:
 
     def source(self, source: Source, options: SourceOptions) -> Bridge:
         """Start a source. Raises as `Node.source`."""
+        if self._me.context.temporary_state:
+            raise WiringError(
+                f"the source {options.name} would lose its position and acknowledged readings with the temporary folder of {self._me.name}",
+                fix="give the node a persistent folder",
+                item=options.name,
+            )
         self._require_free(options.name)
         options.require_own_tags(run.options for run in self._runs.values() if isinstance(run, SourceRun))
         route = options.route

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from meshfold.core.concurrency.scope import Scope
+from meshfold.core.errors import WiringError
 from meshfold.mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold.mesh.consumers.consumer import TaskStatus
 from meshfold.mesh.consumers.options import ConsumerOptions
@@ -54,11 +55,20 @@ class _LocalSupervisor(TaskSupervisor):
 
 
 class LocalConsumer(TaskConsumer):
-    """It starts without a broker and without a voter."""
+    """It starts without a broker and without a voter.
+
+    :raises WiringError: if the node's folder is temporary; otherwise as `TaskConsumer`
+    """
 
     def __init__(
         self, host: ConsumerHost, scope: Scope, options: ConsumerOptions, task: TaskDefinition
     ) -> None:
+        if host.me.context.temporary_state:
+            raise WiringError(
+                f"the consumer {options.name} would lose its offset and state with the temporary folder of {host.me.name}",
+                fix="pass failover=True, or give the node a persistent folder",
+                item=options.name,
+            )
         super().__init__(host, scope, options, [task])
         running = self._context.scope
         checkpoints = DiskCheckpoints(

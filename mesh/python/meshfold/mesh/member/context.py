@@ -82,6 +82,8 @@ class Context:
     #: the app that runs on the node and its version, for `meshfold status`; neither is in the file
     app: str = ""
     app_version: str = ""
+    #: whether `state_dir` is lost when the node is replaced; it is not in the file
+    temporary_state: bool = False
 
     @property
     def path(self) -> Path:

@@ -64,7 +64,7 @@ class RunsConnectors(Everyday):
             three seconds of their arrival and while their asker waits, or never. They are `refused` while the device is away, and
             if less than a second of that time is left
         :raises WiringError: if an argument is invalid, the name is taken, the route is not durable, another source has one of its
-            tags on that route, or this node is a replica, reads the route, or shares it in another way
+            tags on that route, or this node is a replica, has a temporary folder, reads the route, or shares it in another way
         :raises GrantDenied: if this node does not own the route and the two beside it
         """
         from meshfold.mesh.connecting.options import SourceOptions

@@ -78,7 +78,7 @@ class DeclaresWork(Everyday):
         :param reset_state: drop the saved state of operators that this version has changed. Otherwise the consumer fails, and names them
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs, or with failover `runs` the name
         :raises WiringError: if an option is invalid, the name is in use on this node, or the function reads no durable route or
-            installs a queue
+            installs a queue; without failover, also if the node's folder is temporary
         :raises ConfigError: for a lease out of range
         """
         from meshfold.mesh.consumers.options import ConsumerOptions

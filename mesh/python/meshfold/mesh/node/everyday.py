@@ -96,7 +96,8 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         """Publish a value to the mesh, and return its event: `await node.publish(orders, order, key=order.id)`.
 
         The first call shares the route. On a durable route it returns when the event is on this node's disk. From there it is sent
-        as soon as possible, also by the next run. On a live route, and on one with a `delay`, it returns when the event is in memory.
+        as soon as possible, also by the next run. If the node's folder is temporary, it returns when the broker has the event.
+        On a live route, and on one with a `delay`, it returns when the event is in memory.
         Events keep the order of the calls, unless a call has to wait for room. Calls that wait together share one write. The event continues the
         active OpenTelemetry span, unless it has `parents`.
 
@@ -132,7 +133,8 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         async def finish() -> Event[T]:
             published = event or await graph.apublish(r, value, **envelope)
             if is_stored and (until or bridge.route.delay is None or bridge.state == "failed"):
-                await bridge.reached(until or "queued", timeout_s)
+                default: Level = "durable" if session.me.context.temporary_state else "queued"
+                await bridge.reached(until or default, timeout_s)
             elif not is_stored and bridge.state != "ready":
                 await _announced(bridge, min(timeout_s, ANNOUNCE_S))
             return published

@@ -37,6 +37,8 @@ __all__ = ("DurableShare",)
 STAGED_MAX: Final = 8
 #: Seconds that closing waits for the broker. The rest is sent when the route is shared again.
 CLOSE_S: Final = 3.0
+#: The same in a temporary folder, where the rest is lost.
+TEMPORARY_CLOSE_S: Final = 10.0
 #: Bytes by which one cut may exceed the size of the outbox.
 CUT_BYTES_MAX: Final = 256 * 1024 * 1024
 
@@ -341,9 +343,21 @@ class DurableShare(Bridge):
         self._committer.wake()
         with contextlib.suppress(MeshfoldError):
             await self._reached("queued", CLOSE_S)
-        if self._log.reachable:
+        if self._me.context.temporary_state:
+            await self._flush_temporary()
+        elif self._log.reachable:
             with contextlib.suppress(MeshfoldError):
                 await self._reached("durable", CLOSE_S)
+
+    async def _flush_temporary(self) -> None:
+        with contextlib.suppress(MeshfoldError):
+            await self._reached("durable", TEMPORARY_CLOSE_S)
+        if unsent := self.writer.counters["unsent"]:
+            _log.error(
+                "%s was closed with %d unsent batches, which will be lost with the temporary folder",
+                self.route.text,
+                unsent,
+            )
 
     def _close_queue(self) -> None:
         self._become_closed()

@@ -390,6 +390,9 @@ def run(
         str | None, typer.Option("--name", help="name of the node, where the authority is")
     ] = None,
     folder: Annotated[Path | None, typer.Option("--dir", help="folder of its state")] = None,
+    temporary_state: Annotated[
+        bool, typer.Option("--temporary-state", help="that folder is lost when the node is replaced")
+    ] = False,
     nats: Server = None,
     creds: Annotated[Path | None, typer.Option("--creds", help="creds file for a server of your own")] = None,
     token_file: Annotated[
@@ -421,6 +424,7 @@ def run(
     options: dict[str, Any] = {
         "name": name,
         "dir": str(folder) if folder else None,
+        "temporary_state": temporary_state or None,
         "nats": nats,
         "creds": str(creds) if creds else None,
         "join_token_file": str(token_file) if token_file else None,

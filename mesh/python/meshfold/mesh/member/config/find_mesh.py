@@ -64,7 +64,7 @@ def _is_nats_context(name: str, environ: Mapping[str, str]) -> bool:
 
 
 def with_settings(context: Context, settings: NodeSettings, environ: Mapping[str, str]) -> Context:
-    """Return the context with the server, login, TLS and app of the settings.
+    """Return the context with the server, login, TLS, app and kind of folder of the settings.
 
     :raises ConfigError: if a file cannot be used
     """
@@ -77,4 +77,5 @@ def with_settings(context: Context, settings: NodeSettings, environ: Mapping[str
         tls=configured_tls(settings),
         app=settings.app or "",
         app_version=settings.app_version or "",
+        temporary_state=settings.temporary_state,
     )

@@ -65,6 +65,8 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     name: str | None = None
     #: folder of the node's or the mesh's state
     dir: str | None = None
+    #: whether that folder is lost when the node is replaced, as in a pod without a volume
+    temporary_state: bool = False
     #: the server's URL, or several joined by commas, instead of what the mesh says
     nats: str | None = None
     #: a creds file, nkey file, user or token of the operator's own, for servers that know no JWTs of the mesh
@@ -136,6 +138,7 @@ _VARIABLES: Final = {
     "NATS_KEY": "key",
     "MESHFOLD_NAME": "name",
     "MESHFOLD_STATE_DIR": "dir",
+    "MESHFOLD_TEMPORARY_STATE": "temporary_state",
     "MESHFOLD_NATS": "nats",
     "MESHFOLD_CREDS": "creds",
     "MESHFOLD_NKEY": "nkey",
@@ -167,6 +170,7 @@ _OTHER: Final = frozenset(
         *(f"MESHFOLD_ALLOW_{name.upper()}" for name in AllowSettings.__struct_fields__),
     }
 )
+_BOOLEANS: Final = {"true": True, "false": False, "1": True, "0": False}
 _FOREIGN: Final = re.compile(r"MESHFOLD_(TEST|BENCH|JAEGER|NATS_CHART|SERVICE|PORT)")
 
 
@@ -199,8 +203,7 @@ def load_settings(
         if (node.get("app") or "").endswith(GATEWAY_SUFFIXES):
             node["app"] = _beside(chosen, node["app"])
     for variable, value in _variables(environ).items():
-        setting = _VARIABLES[variable]
-        node[setting] = [part for part in value.split(",") if part] if setting == "read" else value
+        node[_VARIABLES[variable]] = _parse_variable(variable, value)
     node |= {key: value for key, value in (options or {}).items() if value is not None}
     settings = _convert({"node": node}, None).node
     _check(settings)
@@ -276,6 +279,19 @@ def _variables(environ: Mapping[str, str]) -> dict[str, str]:
                 item=name,
             )
     return {name: environ[name] for name in _VARIABLES if environ.get(name)}
+
+
+def _parse_variable(variable: str, text: str) -> str | bool | list[str]:
+    setting = _VARIABLES[variable]
+    if setting == "read":
+        return [part for part in text.split(",") if part]
+    if setting != "temporary_state":
+        return text
+    if text.lower() not in _BOOLEANS:
+        raise ConfigError(
+            f"{variable} cannot be {text!r}", fix=f"one of {', '.join(_BOOLEANS)}", item=variable
+        )
+    return _BOOLEANS[text.lower()]
 
 
 def _read(path: Path) -> dict[str, Any]:
