@@ -1,4 +1,4 @@
-"""The apps of the cluster test. One publishes 1,000 numbers a second. The other counts them without the help of the mesh."""
+"""The apps of the cluster test. One publishes 1,000 numbers a second. Another counts them without the help of the mesh."""
 
 from __future__ import annotations
 
@@ -47,3 +47,21 @@ async def count(node: Node, stop: asyncio.Event) -> None:
         while not stop.is_set():
             await asyncio.to_thread(save)
             await asyncio.sleep(0.5)
+
+
+async def bill(node: Node, stop: asyncio.Event) -> None:
+    """Publish the number of this start as an order. List the orders that this pod handles in /tmp/handled."""
+    orders = route(f"{node.name}/shop/orders", int, keep="1d")
+
+    @node.on(orders, name="bill")
+    def handle(order: int) -> None:
+        _append(Path("/tmp/handled"), order)
+
+    await node.publish(orders, _append(Path("starts"), 1), until="durable", timeout="120s")
+
+
+def _append(path: Path, number: int) -> int:
+    """Append a line to a file, and return how many it has."""
+    with path.open("a") as file:
+        file.write(f"{number}\n")
+    return len(path.read_text().split())

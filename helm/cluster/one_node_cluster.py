@@ -17,7 +17,8 @@ NODE = "10.244.0.1"
 PODS = "10.244.0.0/24"
 SERVICES = "10.96.0.0/24"
 PAUSE = "docker.io/meshfold-test/pause:1"
-VOLUMES = 32
+#: Each is used once.
+VOLUMES = 64
 WAIT_S = 420
 
 

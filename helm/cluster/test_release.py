@@ -37,14 +37,22 @@ PREVIOUS_IMAGE = "meshfold-test/node:previous"
 VALUES: dict[str, Any] = {
     "voters": {"replicas": 3},
     "workers": [
-        {"name": "source", "app": "numbers_app:publish", "strategy": {"type": "Recreate"}},
+        {"name": "source", "app": "numbers_app:publish", "updateStrategy": {"type": "Recreate"}},
         {"name": "sink", "app": "numbers_app:count"},
     ],
     "rules": {
-        "roles": {"source": {"publishes": ["line/>"]}, "sink": {"reads": ["line/test/number"]}},
-        "nodes": {"source": ["source-*"], "sink": ["sink-*"]},
+        "roles": {
+            "source": {"publishes": ["line/>"]},
+            "sink": {"reads": ["line/test/number"]},
+            "billing": {"publishes": ["{self}/shop/orders"], "reads": ["*/shop/orders"]},
+        },
+        "nodes": {"source": ["source-*"], "sink": ["sink-*"], "billing": ["billing-*"]},
     },
-    "workerDefaults": {"replicas": 1, "env": [{"name": "PYTHONPATH", "value": "/app"}]},
+    "workerDefaults": {
+        "replicas": 1,
+        "persistence": {"enabled": False},
+        "env": [{"name": "PYTHONPATH", "value": "/app"}],
+    },
     "extraVolumes": [{"name": "app", "configMap": {"name": "app"}}],
     "extraVolumeMounts": [{"name": "app", "mountPath": "/app"}],
 }
@@ -73,9 +81,9 @@ def logs() -> Iterator[None]:
         subprocess.run(["kubectl", *command.split()], check=False)
 
 
-def upgrade(*options: str, chart: Path = CHART, image: str = IMAGE) -> None:
+def upgrade(*options: str, chart: Path = CHART, image: str = IMAGE, **changes: Any) -> None:
     repository, tag = image.split(":")
-    values = json.dumps(VALUES | {"image": {"repository": repository, "tag": tag}})
+    values = json.dumps(VALUES | changes | {"image": {"repository": repository, "tag": tag}})
     run("helm", "upgrade", "--install", "demo", chart, "--values=-", TIMEOUT, *options, given=values)
 
 
@@ -101,6 +109,11 @@ def voters(count: int = 3) -> set[str]:
         return {one["name"] for one in found}
 
     return set(eventually(complete))
+
+
+def members(kind: str) -> set[str]:
+    """Return the names of the members of a kind of workers."""
+    return {one["name"] for one in meshfold("node", "ls")["nodes"] if one["name"].startswith(f"{kind}-")}
 
 
 def flowing() -> dict[str, int]:
@@ -190,14 +203,11 @@ def test_the_first_voter_is_replaced_when_its_volume_is_lost() -> None:
         assert "voter-0" not in voters()
 
 
-def test_a_replaced_worker_is_retired() -> None:
-    def sources() -> set[str]:
-        return {one["name"] for one in meshfold("node", "ls")["nodes"] if one["name"].startswith("source-")}
-
-    before = eventually(sources)
+def test_a_replaced_worker_without_a_volume_is_retired() -> None:
+    before = eventually(lambda: members("source"))
     with nothing_lost():
         restart("deployment/demo-meshfold-source")
-        eventually(lambda: sources().isdisjoint(before))
+        eventually(lambda: members("source").isdisjoint(before))
 
 
 def test_the_controller_can_create_only_its_own_secrets() -> None:
@@ -274,6 +284,44 @@ def test_uninstall_keeps_volumes_and_secrets_and_a_new_release_continues_the_mes
     flowing()
 
 
+def test_a_worker_with_a_volume_continues_as_the_same_member_until_its_claim_is_deleted() -> None:
+    pod = "demo-meshfold-billing-0"
+    billing = {"name": "billing", "app": "numbers_app:bill", "persistence": {"enabled": True}}
+
+    def add_billing() -> None:
+        upgrade("--wait", workers=[*VALUES["workers"], billing])
+
+    def handled_in_start(start: int) -> list[str]:
+        """Wait until the present pod has handled the order of that start, and return all that it has handled."""
+
+        def handled() -> list[str]:
+            orders = run("kubectl", "exec", pod, "--", "cat", "/tmp/handled").split()
+            assert str(start) in orders
+            return orders
+
+        return list(eventually(handled))
+
+    add_billing()
+    assert handled_in_start(1) == ["1"]
+    (member,) = eventually(lambda: members("billing"))
+    run("kubectl", "delete", "pod", pod)
+    assert handled_in_start(2) == ["2"]
+
+    # The controller retires the replaced source only after it has seen for a while that billing has no pod.
+    sources = eventually(lambda: members("source"))
+    upgrade("--wait")
+    eventually(lambda: pod not in run("kubectl", "get", "pods", "--output=name"))
+    restart("deployment/demo-meshfold-source")
+    eventually(lambda: members("source").isdisjoint(sources))
+    add_billing()
+    assert handled_in_start(3) == ["3"]
+    assert eventually(lambda: members("billing")) == {member}
+
+    upgrade("--wait")
+    run("kubectl", "delete", f"persistentvolumeclaim/state-{pod}", TIMEOUT)
+    eventually(lambda: not members("billing"))
+
+
 @pytest.mark.skipif(not PREVIOUS, reason="MESHFOLD_TEST_PREVIOUS is not set")
 def test_an_upgrade_from_the_previous_chart_and_image_loses_nothing() -> None:
     remove_everything()
@@ -315,14 +363,14 @@ def test_a_gateway_sends_each_message_once_to_another_release_while_pods_are_rep
     with two_sites.running(CHART, IMAGE) as sites:
         sites.weigh_and_await_arrival()
 
-        run("kubectl", "delete", "pod", sites.gateway_pod())
+        run("kubectl", "delete", two_sites.GATEWAY_POD)
         sites.weigh_and_await_arrival()
 
         for runner in ("ship", "harbour"):
-            restart(f"deployment/{runner}-meshfold-link")
+            restart(f"statefulset/{runner}-meshfold-link")
             sites.weigh_and_await_arrival()
 
-        pod = sites.gateway_pod()
+        pod = sites.gateway_pod_id()
         sites.upgrade_ship(two_sites.GATEWAY_WITH_CHANGES)
 
         def has_changed() -> bool:
@@ -330,4 +378,4 @@ def test_a_gateway_sends_each_message_once_to_another_release_while_pods_are_rep
             return bool(two_sites.meshfold("ship", "route", "latest", "gateway/line-7/changes"))
 
         eventually(has_changed)
-        assert sites.gateway_pod() == pod
+        assert sites.gateway_pod_id() == pod

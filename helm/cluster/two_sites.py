@@ -19,6 +19,7 @@ from one_node_cluster import NODE, WAIT_S, eventually, run
 SCALES = f"{NODE}:4300"
 RELAY = f"{NODE}:4333"
 WEIGHTS_AT_ONCE = 100
+GATEWAY_POD = "pod/ship-meshfold-line-7-0"
 GATEWAY = f"""
 format = "meshfold-network/1"
 name = "line-7"
@@ -101,11 +102,9 @@ class TwoSites:
         options = ("--install", "--values=-", "--wait", f"--timeout={WAIT_S}s")
         run("helm", "upgrade", release, self._chart, *options, given=given)
 
-    def gateway_pod(self) -> str:
-        """Return the name of the gateway's pod."""
-        selector = "--selector=app.kubernetes.io/component=line-7"
-        (name,) = run("kubectl", "get", "pods", selector, "--output=name").split()
-        return name.removeprefix("pod/")
+    def gateway_pod_id(self) -> str:
+        """Return the id of the gateway's pod. Its replacement has the same name, and another id."""
+        return run("kubectl", "get", GATEWAY_POD, "--output=jsonpath={.metadata.uid}")
 
     async def _weigh(self) -> None:
         async with await nats.connect(f"nats://{SCALES}", token=self.token) as client:

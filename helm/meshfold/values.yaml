@@ -135,7 +135,7 @@ voters:
   # -- Labels of the voters' pods.
   podLabels: {}
 
-# -- Kinds of workers: nodes that run apps and store nothing. Each item has a `name`, and any values of `workerDefaults`.
+# -- Kinds of workers: nodes that run apps. Each item has a `name`, and any values of `workerDefaults`.
 workers: []
 
 # The values of a kind of workers, unless its item in `workers` sets them.
@@ -146,21 +146,30 @@ workerDefaults:
   app: reader
   # -- Routes that the workers read from the mesh.
   read: []
+  persistence:
+    # -- Keep the identity, checkpoints and outboxes of each worker on a volume, in a StatefulSet. Otherwise the workers are a Deployment with temporary folders, and their durable consumers need `failover=True`.
+    enabled: true
+    # -- Storage class of the volumes. Empty: the default of the cluster.
+    storageClass: ""
+    # -- Size of each volume.
+    size: 2Gi
+    # -- Access modes of the volumes.
+    accessModes: [ReadWriteOnce]
+    # -- Whether to `Retain` or `Delete` the volume claims when the workers are scaled down, and when they are removed. A member is retired when its claim is deleted.
+    retentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
   gateway:
-    # -- Files of a gateway by name: `gateway.toml`, and those that it reads. With them, the kind is one pod with a volume, and `app`, `replicas`, `strategy` and `autoscaling` do not apply.
+    # -- Files of a gateway by name: `gateway.toml`, and those that it reads. With them, the kind is one pod with a volume, and `app`, `replicas`, `persistence.enabled`, `updateStrategy` and `autoscaling` do not apply.
     files: {}
     # -- What the file may use: lists for `connect`, `listen`, `http`, `devices`, `files` and `secrets`, as in the table `[allow]` of meshfold.toml.
     allow: {}
     # -- A Secret whose entries the file may name, as /etc/meshfold/secrets/KEY.
     existingSecret: ""
-    # -- Size of the volume with the gateway's outbox, positions and states. It is kept when the release is removed.
-    size: 2Gi
   # -- Values that replace those of `image`, for an image with your app.
   image: {}
   # -- Environment variables of the workers.
   env: []
-  # -- Update strategy of the Deployment.
-  strategy: {}
+  # -- Update strategy of the StatefulSet or the Deployment.
+  updateStrategy: {}
   # -- Affinity of the workers.
   affinity: {}
   service:

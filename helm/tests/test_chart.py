@@ -24,6 +24,7 @@ FULL: dict[str, Any] = {
         {
             "name": "web",
             "image": {"repository": "web"},
+            "persistence": {"enabled": False},
             "service": {"ports": [{"port": 8000}]},
         },
     ],
@@ -142,6 +143,28 @@ def test_the_container_of_an_app_has_no_join_token(chart: Chart) -> None:
     assert join["image"].startswith("registry.example/meshfold@") and join["image"] != app["image"]
 
 
+def test_workers_keep_their_folders_or_know_that_they_are_temporary(chart: Chart) -> None:
+    from meshfold.mesh.member.config import load_settings
+
+    def is_temporary(spec: dict[str, Any]) -> bool:
+        env = spec["template"]["spec"]["containers"][0]["env"]
+        environ = {one["name"]: one["value"] for one in env if "STATE" in one["name"]}
+        return load_settings(environ=environ).temporary_state
+
+    objects = chart.render(FULL)
+    default = objects["StatefulSet", WORKERS]["spec"]
+    assert [claim["metadata"]["name"] for claim in default["volumeClaimTemplates"]] == ["state"]
+    assert default["persistentVolumeClaimRetentionPolicy"] == {
+        "whenScaled": "Retain",
+        "whenDeleted": "Retain",
+    }
+    assert objects["HorizontalPodAutoscaler", WORKERS]["spec"]["scaleTargetRef"]["kind"] == "StatefulSet"
+    assert not is_temporary(default)
+    stateless = objects["Deployment", f"{RELEASE}-meshfold-web"]["spec"]
+    assert {"name": "state", "emptyDir": {}} in stateless["template"]["spec"]["volumes"]
+    assert is_temporary(stateless)
+
+
 def test_a_gateway_is_one_pod_with_a_volume_and_a_change_of_its_file_keeps_the_pod(chart: Chart) -> None:
     def render(text: str) -> dict[str, Any]:
         gateway = {
@@ -149,25 +172,27 @@ def test_a_gateway_is_one_pod_with_a_volume_and_a_change_of_its_file_keeps_the_p
             "allow": {"connect": ["a:1", "b:2"]},
             "existingSecret": "db",
         }
-        documents = chart.render(FULL | {"workers": [{"name": "line", "replicas": 3, "gateway": gateway}]})
+        defaults = {"replicas": 3, "persistence": {"enabled": False}}
+        documents = chart.render(
+            {"workerDefaults": defaults, "workers": [{"name": "line", "gateway": gateway}]}
+        )
         return {kind: own for (kind, name), own in documents.items() if name == f"{RELEASE}-meshfold-line"}
 
     objects = render('name = "a"\n')
-    spec = objects["Deployment"]["spec"]
-    assert (spec["replicas"], spec["strategy"]) == (1, {"type": "Recreate"})
+    spec = objects["StatefulSet"]["spec"]
+    assert spec["replicas"] == 1
     assert objects["ConfigMap"]["data"] == {"gateway.toml": 'name = "a"\n'}
-    volumes = {volume["name"]: volume for volume in spec["template"]["spec"]["volumes"]}
-    claim = objects["PersistentVolumeClaim"]["metadata"]["name"]
-    assert volumes["state"]["persistentVolumeClaim"] == {"claimName": claim}
+    (claim,) = spec["volumeClaimTemplates"]
+    volumes = {volume["name"] for volume in (*spec["template"]["spec"]["volumes"], claim["metadata"])}
     (app,) = spec["template"]["spec"]["containers"]
-    assert {mount["name"] for mount in app["volumeMounts"]} <= volumes.keys()
+    assert {mount["name"] for mount in app["volumeMounts"]} <= volumes
     env = {variable["name"]: variable.get("value") for variable in app["env"]}
     assert env["MESHFOLD_APP"] == "/etc/meshfold/gateway/gateway.toml"
     assert (env["MESHFOLD_ALLOW_CONNECT"], env["MESHFOLD_ALLOW_SECRETS"]) == (
         "a:1,b:2",
         "/etc/meshfold/secrets",
     )
-    assert render('name = "b"\n')["Deployment"] == objects["Deployment"]
+    assert render('name = "b"\n')["StatefulSet"] == objects["StatefulSet"]
 
 
 def test_the_rules_are_given_as_tables_or_as_the_text_of_their_file(chart: Chart) -> None:
@@ -205,8 +230,8 @@ def test_a_node_that_waits_for_its_server_is_not_restarted(chart: Chart) -> None
 def test_every_selector_finds_the_pods_it_is_for_and_no_others(chart: Chart) -> None:
     objects = chart.render(FULL)
     labels = {
-        part: objects[kind, f"{RELEASE}-meshfold-{part}"]["spec"]["template"]["metadata"]["labels"]
-        for part, kind in (("voters", "StatefulSet"), ("workers", "Deployment"))
+        part: objects["StatefulSet", f"{RELEASE}-meshfold-{part}"]["spec"]["template"]["metadata"]["labels"]
+        for part in ("voters", "workers")
     }
     labels["test"] = objects["Pod", f"{RELEASE}-meshfold-test"]["metadata"]["labels"]
 
@@ -306,14 +331,14 @@ def test_the_controller_creates_the_token_that_each_worker_mounts(chart: Chart) 
     objects = chart.render(FULL)
     raw = base64.b64decode(objects["Secret", f"{RELEASE}-meshfold-mesh-plan"]["data"]["plan"])
     plan = msgspec.json.decode(raw, type=Plan)
-    for name in ("web", "workers"):
+    for name, kind in (("web", "Deployment"), ("workers", "StatefulSet")):
         key = f"token.{name}"
-        spec = objects["Deployment", f"{RELEASE}-meshfold-{name}"]["spec"]
+        spec = objects[kind, f"{RELEASE}-meshfold-{name}"]["spec"]
         (join,) = (one for one in spec["template"]["spec"]["volumes"] if one["name"] == "join")
         assert join["secret"]["items"] == [{"key": key, "path": "token"}]
         assert key in plan.tokens()
         assert (
-            dict(one.split("=") for one in plan.workers[name].selector.split(","))
+            dict(one.split("=") for one in plan.selector_of(name).split(","))
             == spec["selector"]["matchLabels"]
         )
 
@@ -325,12 +350,12 @@ def test_a_worker_with_its_own_image_does_not_get_the_common_digest(chart: Chart
 
 def test_a_patch_for_one_object_wins_over_the_patch_for_its_kind(chart: Chart) -> None:
     patches = {
-        "Deployment": {"spec": {"minReadySeconds": 1}},
-        f"Deployment/{WORKERS}": {"spec": {"minReadySeconds": 2}},
+        "StatefulSet": {"spec": {"minReadySeconds": 1}},
+        f"StatefulSet/{WORKERS}": {"spec": {"minReadySeconds": 2}},
     }
     objects = chart.render({**FULL, "merge": patches})
-    assert objects["Deployment", WORKERS]["spec"]["minReadySeconds"] == 2
-    assert objects["Deployment", f"{RELEASE}-meshfold-web"]["spec"]["minReadySeconds"] == 1
+    assert objects["StatefulSet", WORKERS]["spec"]["minReadySeconds"] == 2
+    assert objects["StatefulSet", VOTERS]["spec"]["minReadySeconds"] == 1
 
 
 @pytest.mark.parametrize(

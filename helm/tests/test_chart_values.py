@@ -83,6 +83,8 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"broker": {"url": ""}}, "broker.auth: the installed NATS servers accept only"),
     ({"workers": [{"name": "a"}, {"name": "a"}]}, "workers: the name a is taken"),
     ({"workers": [{"name": "nats"}]}, "workers: the name nats is taken"),
+    ({"fullnameOverride": "a" * 36, "workers": [{"name": "b" * 16}]}, "has more than 52 characters"),
+    ({"workers": [{"name": "a", "updateStrategy": {"type": "Recreate"}}]}, "workers: a is a StatefulSet"),
     ({"workers": [{"app": "reader"}]}, "missing property 'name'"),
     ({"merge": {"Service/typo": {}}}, "merge: the release has no object Service/typo"),
     (
@@ -165,7 +167,6 @@ STAGES: dict[str, dict[str, Any]] = {
         "workerDefaults": {"autoscaling": {"enabled": True}}
     },
     "workerDefaults.gateway.allow": GATEWAY,
-    "workerDefaults.gateway.size": GATEWAY,
     "networkPolicy.egressTo": {"networkPolicy": {"restrictEgress": True}},
     "voters.persistence.enabled": DEV,
     "metrics.alerts.labels": {"metrics": {"alerts": {"enabled": True}}},
@@ -191,7 +192,9 @@ OTHERS: dict[str, Any] = {
     "rules": {"nodes": {}},
     "workerDefaults.gateway.files": {"gateway.toml": ""},
     "workerDefaults.gateway.allow": {"connect": ["mqtt:1883"]},
-    "workerDefaults.gateway.size": "9Gi",
+    "workerDefaults.persistence.size": "9Gi",
+    "workerDefaults.persistence.accessModes": ["ReadWriteOncePod"],
+    "workerDefaults.persistence.retentionPolicy": {"whenScaled": "Delete"},
     "workerDefaults.image": {"tag": "2"},
     "workerDefaults.env": [{"name": "NOTE", "value": "x"}],
     "workerDefaults.service.ports": [],
@@ -298,13 +301,15 @@ def test_the_schema_knows_every_value_and_no_other() -> None:
 def test_no_secret_is_mounted_into_a_pod_that_does_not_need_it(chart: Chart) -> None:
     objects = chart.render(merged(STAGE, {"voters": {"replicas": 3}}))
     secrets = {
-        where[0]: {volume["secret"]["secretName"] for volume in spec.get("volumes", []) if "secret" in volume}
+        where[1].rpartition("-")[2]: {
+            volume["secret"]["secretName"] for volume in spec.get("volumes", []) if "secret" in volume
+        }
         for where, spec in pods(objects).items()
     }
     assert secrets == {
-        "StatefulSet": {"broker-login", "ca"},
-        "Deployment": {"broker-login", "ca", "demo-meshfold-mesh"},
-        "Pod": set(),
+        "voters": {"broker-login", "ca"},
+        "w": {"broker-login", "ca", "demo-meshfold-mesh"},
+        "test": set(),
     }
 
 

@@ -18,21 +18,21 @@ def test_no_voter_is_removed_before_every_pod_has_reported() -> None:
     assert voter_changes(["a", None, "c"], {"a": True, "b": False}) == [("add", "c")]
 
 
+ALIVE = RecordedMember(
+    "web-1", "1", [], alive=True, retired=False, dormant=False, voter=False, incarnation=None, not_after_ms=0
+)
+MEMBERS = [ALIVE, structs.replace(ALIVE, id="2", alive=False)]
+
+
 def test_a_silent_member_is_kept_while_it_may_be_a_pod_that_is_cut_off() -> None:
-    living = RecordedMember(
-        "web-1",
-        "1",
-        [],
-        alive=True,
-        retired=False,
-        dormant=False,
-        voter=False,
-        incarnation=None,
-        not_after_ms=0,
-    )
-    members = [living, structs.replace(living, id="2", alive=False)]
-    assert gone_members(members, pods=2) == set()
-    assert gone_members(members, pods=1) == {"2"}
+    assert gone_members(MEMBERS, pods=["web-a", "web-b"], claims=[]) == set()
+    assert gone_members(MEMBERS, pods=["web-a"], claims=[]) == {"2"}
+
+
+def test_the_member_of_a_removed_pod_is_kept_until_its_volume_claim_is_deleted() -> None:
+    assert gone_members(MEMBERS, pods=["web-0"], claims=["state-web-0", "state-web-1"]) == set()
+    assert gone_members(MEMBERS[1:], pods=[], claims=["state-web-0"]) == set()
+    assert gone_members(MEMBERS, pods=["web-0"], claims=["state-web-0"]) == {"2"}
 
 
 def test_a_kind_does_not_claim_the_members_of_a_kind_with_a_longer_name() -> None:

@@ -78,7 +78,8 @@ imagePullPolicy: {{ $image.pullPolicy }}
 {{- /* One process at a time has the folder of a gateway. */ -}}
 {{- $_ := set $kind "app" "/etc/meshfold/gateway/gateway.toml" -}}
 {{- $_ := set $kind "replicas" 1 -}}
-{{- $_ := set $kind "strategy" (dict "type" "Recreate") -}}
+{{- $_ := set $kind "updateStrategy" dict -}}
+{{- $_ := set $kind.persistence "enabled" true -}}
 {{- $_ := set $kind.autoscaling "enabled" false -}}
 {{- end -}}
 {{- $all = append $all $kind -}}

@@ -6,6 +6,10 @@
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 - name: MESHFOLD_STATE_DIR
   value: /var/lib/meshfold/node
+{{- if and $part.name (not (dig "persistence" "enabled" true $part)) }}
+- name: MESHFOLD_TEMPORARY_STATE
+  value: "true"
+{{- end }}
 - name: MESHFOLD_JOIN_TOKEN_FILE
   value: /etc/meshfold/join/token
 - name: MESHFOLD_CONFIG
@@ -245,9 +249,9 @@ topologySpreadConstraints:
   - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway, labelSelector: {{ toJson $pods }}}
 {{- end -}}
 
-{{/* The volume `state` of a StatefulSet. It follows the list of the pod's other volumes. Argument: (list $ size). */}}
+{{/* The volume `state` of a pod. It follows the list of the pod's other volumes. Argument: (list persistence size). */}}
 {{- define "meshfold.stateVolume" -}}
-{{- $persistence := (index . 0).Values.voters.persistence -}}
+{{- $persistence := index . 0 -}}
 {{- if $persistence.enabled }}
   volumeClaimTemplates:
     - metadata:

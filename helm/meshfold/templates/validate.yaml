@@ -53,6 +53,15 @@
 {{- fail (printf "workers: the name %s is taken: choose another one" .name) -}}
 {{- end -}}
 {{- $taken = append $taken .name -}}
+{{- if .persistence.enabled -}}
+{{- /* Kubernetes appends 11 characters to the name of a StatefulSet, for a label of its pods. */ -}}
+{{- if gt (len (printf "%s-%s" (include "meshfold.fullname" $) .name)) 52 -}}
+{{- fail (printf "workers: the name of the StatefulSet of %s has more than 52 characters: shorten the name, or set fullnameOverride" .name) -}}
+{{- end -}}
+{{- if eq (default "" .updateStrategy.type) "Recreate" -}}
+{{- fail (printf "workers: %s is a StatefulSet, which stops each pod before it starts its replacement: remove the updateStrategy Recreate" .name) -}}
+{{- end -}}
+{{- end -}}
 {{- if and .autoscaling.enabled (gt (int .autoscaling.minReplicas) (int .autoscaling.maxReplicas)) -}}
 {{- fail (printf "workers: minReplicas of %s is greater than maxReplicas" .name) -}}
 {{- end -}}

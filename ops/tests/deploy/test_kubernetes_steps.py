@@ -25,7 +25,7 @@ Secrets = dict[str, dict[str, bytes]]
 
 
 def plan_secret(rules: str = "") -> dict[str, bytes]:
-    plan = Plan("plant", "nats://nats:4222", 1, {}, "root", "passphrase", True, rules)
+    plan = Plan("plant", "nats://nats:4222", 1, [], "release=plant", "root", "passphrase", True, rules)
     return {"plan": msgspec.json.encode(plan)}
 
 

@@ -1,15 +1,11 @@
 {{- define "meshfold.objects.controller" }}
 {{- $full := include "meshfold.fullname" . }}
-{{- $workers := dict }}
-{{- range include "meshfold.workers" . | fromJsonArray }}
-{{- $selector := include "meshfold.componentSelector" (list $ .name) | replace ": " "=" | replace "\"" "" | replace "\n" "," }}
-{{- $worker := dict "selector" $selector }}
-{{- if .gateway.files }}{{ $_ := set $worker "has_volume" true }}{{ end }}
-{{- $_ := set $workers .name $worker }}
-{{- end }}
+{{- $workers := list }}
+{{- range .Values.workers }}{{ $workers = append $workers .name }}{{ end }}
 {{- $root := .Values.mesh.root }}
 {{- $plan := dict "mesh" .Values.mesh.name "url" (include "meshfold.brokerUrl" .) "voters" .Values.voters.replicas "workers" $workers }}
 {{- $plan = merge $plan (dict "root_secret" (include "meshfold.rootSecret" .) "root_entry" $root.passphraseKey) }}
+{{- $_ := set $plan "selector" (include "meshfold.selector" . | replace ": " "=" | replace "\"" "" | replace "\n" ",") }}
 {{- $_ := set $plan "generate_passphrase" (empty $root.existingSecret) }}
 {{- with .Values.rules }}
 {{- $_ := set $plan "rules" . }}
@@ -35,7 +31,7 @@ rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh-plan"], verbs: [get]}
   - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh"], verbs: [get, create, patch]}
   - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ include "meshfold.rootSecret" . }}"], verbs: [get{{ if not $root.existingSecret }}, create, patch{{ end }}]}
-  - {apiGroups: [""], resources: [pods], verbs: [list]}
+  - {apiGroups: [""], resources: [pods, persistentvolumeclaims], verbs: [list]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

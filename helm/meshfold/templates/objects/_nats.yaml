@@ -83,7 +83,7 @@ spec:
             sources:
               - configMap: {name: "{{ $full }}-nats"}
               - secret: {name: "{{ $full }}-mesh", items: [{key: accounts.conf, path: accounts.conf}]}
-        {{- include "meshfold.stateVolume" (list $ .Values.nats.storageSize) }}
+        {{- include "meshfold.stateVolume" (list .Values.voters.persistence .Values.nats.storageSize) }}
 {{- include "meshfold.disruptionBudget" $component }}
 {{- if .Values.networkPolicy.enabled }}
 ---

@@ -50,6 +50,6 @@ spec:
               - serviceAccountToken: {path: token}
               - configMap: {name: kube-root-ca.crt}
               - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
-        {{- include "meshfold.stateVolume" (list $ $voters.persistence.size) }}
+        {{- include "meshfold.stateVolume" (list $voters.persistence $voters.persistence.size) }}
 {{- include "meshfold.disruptionBudget" (list $ "voters") }}
 {{- end }}

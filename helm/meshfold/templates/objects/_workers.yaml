@@ -1,15 +1,24 @@
 {{- define "meshfold.objects.workers" }}
 {{- range $workers := include "meshfold.workers" . | fromJsonArray }}
 {{- $component := list $ .name }}
+{{- $kind := ternary "StatefulSet" "Deployment" .persistence.enabled }}
 ---
 apiVersion: apps/v1
-kind: Deployment
+kind: {{ $kind }}
 metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
 spec:
   {{- if not .autoscaling.enabled }}
   replicas: {{ .replicas }}
   {{- end }}
-  strategy: {{ toJson .strategy }}
+  {{- if .persistence.enabled }}
+  serviceName: "{{ include "meshfold.fullname" $ }}-{{ .name }}"
+  # Otherwise a pod that never becomes ready would block scaling, and the rollback that replaces it.
+  podManagementPolicy: Parallel
+  persistentVolumeClaimRetentionPolicy: {{ toJson .persistence.retentionPolicy }}
+  updateStrategy: {{ toJson .updateStrategy }}
+  {{- else }}
+  strategy: {{ toJson .updateStrategy }}
+  {{- end }}
   selector:
     matchLabels: {{- include "meshfold.componentSelector" $component | nindent 6 }}
   template:
@@ -53,30 +62,15 @@ spec:
         {{- if .gateway.files }}
         - name: gateway
           configMap: {name: "{{ include "meshfold.fullname" $ }}-{{ .name }}"}
-        - name: state
-          persistentVolumeClaim: {claimName: "{{ include "meshfold.fullname" $ }}-{{ .name }}"}
+        {{- end }}
+        {{- include "meshfold.stateVolume" (list .persistence .persistence.size) }}
+{{- with .gateway.files }}
 ---
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
-data: {{ toJson .gateway.files }}
----
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  {{- include "meshfold.metadata" $component | nindent 2 }}
-  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
-spec:
-  accessModes: {{ toJson $.Values.voters.persistence.accessModes }}
-  {{- with $.Values.voters.persistence.storageClass }}
-  storageClassName: {{ . | quote }}
-  {{- end }}
-  resources: {requests: {storage: {{ .gateway.size | quote }}}}
-        {{- else }}
-        # The pod that replaces this one joins again, with another name.
-        - name: state
-          emptyDir: {}
-        {{- end }}
+data: {{ toJson . }}
+{{- end }}
 {{- include "meshfold.disruptionBudget" $component }}
 {{- if .autoscaling.enabled }}
 ---
@@ -84,7 +78,7 @@ apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
 spec:
-  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: "{{ include "meshfold.fullname" $ }}-{{ .name }}"}
+  scaleTargetRef: {apiVersion: apps/v1, kind: {{ $kind }}, name: "{{ include "meshfold.fullname" $ }}-{{ .name }}"}
   minReplicas: {{ .autoscaling.minReplicas }}
   maxReplicas: {{ .autoscaling.maxReplicas }}
   metrics:

@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 
 from meshfold.core.errors import ConfigError
 
-__all__ = ("make_immutable", "read_secret", "running_pods", "update_secret")
+__all__ = ("active_pods", "make_immutable", "read_secret", "update_secret", "volume_claims")
 
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT_S: Final = 20.0
@@ -53,10 +53,20 @@ def make_immutable(name: str) -> None:
     _request("PATCH", f"secrets/{name}", {"immutable": True})
 
 
-def running_pods(selector: str) -> list[str]:
-    """Return the ids of the running pods that match a label selector, sorted. Raises as `read_secret`."""
-    query = urlencode({"labelSelector": selector, "fieldSelector": "status.phase=Running"})
-    return sorted(pod["metadata"]["uid"] for pod in _request("GET", f"pods?{query}")["items"])
+def active_pods(selector: str) -> dict[str, str]:
+    """Return the id of each pending or running pod that matches a label selector, by name. Raises as `read_secret`."""
+    # A pending pod may have joined already, and wait for the image of its app.
+    return _list("pods", labelSelector=selector, fieldSelector="status.phase!=Succeeded,status.phase!=Failed")
+
+
+def volume_claims(selector: str) -> dict[str, str]:
+    """Return the id of each volume claim that matches a label selector, by name. Raises as `read_secret`."""
+    return _list("persistentvolumeclaims", labelSelector=selector)
+
+
+def _list(resource: str, **query: str) -> dict[str, str]:
+    items = _request("GET", f"{resource}?{urlencode(query)}")["items"]
+    return {item["metadata"]["name"]: item["metadata"]["uid"] for item in items}
 
 
 def _request(

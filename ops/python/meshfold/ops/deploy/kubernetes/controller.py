@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 import time
-from typing import Final
+from typing import Final, NamedTuple
 
 from meshfold.mesh.protocol.members import RecordedMember, RecordedMembers
 from meshfold.mesh.protocol.voters import VoterListing
@@ -19,10 +19,17 @@ from meshfold.ops.deploy.kubernetes.tokens import renew_tokens
 
 __all__ = ("Controller",)
 
-#: How often the mesh is checked while neither the release nor its pods change.
+#: How often the mesh is checked while the release, its pods and their volume claims do not change.
 CHECK_S: Final = 300.0
-#: A member is retired when it has had no pod for this long.
+#: A member is retired when it has had no folder for this long.
 GONE_S: Final = 20.0
+
+
+class _WorkerObjects(NamedTuple):
+    """The active pods and the volume claims of a kind of workers: the id of each, by name."""
+
+    pods: dict[str, str]
+    claims: dict[str, str]
 
 
 class Controller:
@@ -35,7 +42,7 @@ class Controller:
         self._port = port
         self._checked: object = None
         self._next_check = -math.inf
-        #: id of a member without a pod -> when this was first seen
+        #: id of a member without a folder -> when this was first seen
         self._gone: dict[str, float] = {}
 
     def step(self, pod: VoterPod) -> None:
@@ -54,10 +61,10 @@ class Controller:
             return
         # A NATS server that starts must know the revoked logins.
         pod.publish({"accounts.conf": authority.accounts.config()})
-        pods = {name: api.running_pods(worker.selector) for name, worker in pod.plan.workers.items()}
+        workers = _worker_objects(pod)
         has_passphrase = pod.has_passphrase()
         if (
-            self._checked == (pod.plan, pod.entries, pods, has_passphrase)
+            self._checked == (pod.plan, pod.entries, workers, has_passphrase)
             and time.monotonic() < self._next_check
         ):
             return
@@ -65,36 +72,46 @@ class Controller:
         has_rules = apply_rules(pod)
         renew_tokens(pod)
         _change_voters(pod, has_passphrase)
-        all_alive = self._retire_members(pod, pods)
+        has_settled_members = self._retire_members(pod, workers)
         if pod.plan.generate_passphrase:
             _protect_passphrase(pod, has_passphrase)
-        checked = pod.plan, pod.entries, pods, has_passphrase
-        settled = all_alive and has_rules and self._checked == checked
+        checked = pod.plan, pod.entries, workers, has_passphrase
+        settled = has_settled_members and has_rules and self._checked == checked
         self._checked = checked
         self._next_check = time.monotonic() + (CHECK_S if settled else GONE_S)
 
-    def _retire_members(self, pod: VoterPod, pods: dict[str, list[str]]) -> bool:
-        """Retire the members whose pods are gone. Return whether all others are alive."""
+    def _retire_members(self, pod: VoterPod, workers: dict[str, _WorkerObjects]) -> bool:
+        """Retire the members whose folders are gone. Return whether there are none, and each pod has a member that is alive."""
         members = [row for row in pod.read(RecordedMembers, "node", "ls").nodes if not row.voter]
         now = time.monotonic()
-        silent = 0
+        all_alive = True
         gone = _former_voters(pod, members)
-        for kind in [name for key, name in pod.entries.items() if key.startswith("kind.")]:
+        for kind, (pods, claims) in workers.items():
             ours = [row for row in members if of_fleet(kind, row.name)]
             if not ours and kind not in pod.plan.workers:
                 pod.delete(f"kind.{kind}")
-            silent += sum(not row.alive for row in ours)
-            # A member with a volume comes back, unless another one has taken its place.
-            pods_min = int(kind in pod.plan.workers and pod.plan.workers[kind].has_volume)
-            gone |= gone_members(ours, max(len(pods.get(kind, ())), pods_min))
+            # Fewer: a pod is starting, or cut off. More: a member that has just ended still counts as alive.
+            all_alive &= sum(row.alive for row in ours) == len(pods)
+            gone |= gone_members(ours, pods, claims)
         self._gone = {member: self._gone.get(member, now) for member in gone}
         for member, since in self._gone.items():
             if now - since >= GONE_S:
                 pod.run("node", "retire", member)
                 log.info(
-                    "retired %s, because its pod is gone", pod.read(RecordedMember, "node", "rm", member).name
+                    "retired %s, because its folder is gone",
+                    pod.read(RecordedMember, "node", "rm", member).name,
                 )
-        return not silent and not gone
+        return all_alive and not gone
+
+
+def _worker_objects(pod: VoterPod) -> dict[str, _WorkerObjects]:
+    """Return the objects of each kind that may have members, including the kinds that were removed from the release."""
+    kinds = {*pod.plan.workers, *(name for key, name in pod.entries.items() if key.startswith("kind."))}
+    selectors = {kind: pod.plan.selector_of(kind) for kind in kinds}
+    return {
+        kind: _WorkerObjects(api.active_pods(selector), api.volume_claims(selector))
+        for kind, selector in selectors.items()
+    }
 
 
 def _wanted_voters(pod: VoterPod) -> list[str | None]:

@@ -10,18 +10,9 @@ import msgspec
 from meshfold.mesh.protocol.members import InviteRow, RecordedMember
 from meshfold.security.join import FLEET_SUFFIX_CHARS
 
-__all__ = ("TOKEN_DAYS", "Plan", "Worker", "gone_members", "is_due", "of_fleet", "voter_changes")
+__all__ = ("TOKEN_DAYS", "Plan", "gone_members", "is_due", "of_fleet", "voter_changes")
 
 TOKEN_DAYS: Final = 30
-
-
-class Worker(msgspec.Struct, frozen=True):
-    """A kind of workers."""
-
-    #: selects its pods
-    selector: str
-    #: whether its member outlives its pod, as that of a gateway does
-    has_volume: bool = False
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -31,13 +22,20 @@ class Plan(msgspec.Struct, frozen=True):
     #: where pods reach the NATS servers
     url: str
     voters: int
-    workers: dict[str, Worker]
+    #: the names of the kinds of workers
+    workers: list[str]
+    #: the label selector of the release's objects
+    selector: str
     #: the Secret with the passphrase of the root key, its entry, and whether to generate a missing passphrase
     root_secret: str
     root_entry: str
     generate_passphrase: bool
     #: the text of the rules; empty if the release has none
     rules: str = ""
+
+    def selector_of(self, kind: str) -> str:
+        """Return the label selector of the pods and volume claims of a kind of workers."""
+        return f"{self.selector},app.kubernetes.io/component={kind}"
 
     def tokens(self) -> list[str]:
         """Return the entries of the join tokens that pods need, each as `token.NAME`."""
@@ -61,13 +59,20 @@ def of_fleet(fleet: str, name: str) -> bool:
     return re.fullmatch(f"{re.escape(fleet)}-[0-9a-f]{{{FLEET_SUFFIX_CHARS}}}", name) is not None
 
 
-def gone_members(members: Collection[RecordedMember], pods: int) -> set[str]:
-    """Return the ids of the members of one kind of workers that have no pod.
+def gone_members(
+    members: Collection[RecordedMember], pods: Collection[str], claims: Collection[str]
+) -> set[str]:
+    """Return the ids of the members of one kind of workers whose folders no longer exist.
 
-    While fewer members are alive than pods run, a silent member may be a pod that is cut off. Then the result is empty.
+    Nothing says which member has which folder. So the result is empty while a silent member may be a pod that is cut off, or may come
+    back with a volume that no pod uses now.
+
+    :param pods: the names of the pending and running pods
+    :param claims: the names of the volume claims
     """
     silent = {member.id for member in members if not member.alive}
-    return silent if len(members) - len(silent) >= pods else set()
+    has_unused_claim = not set(claims) <= {f"state-{pod}" for pod in pods}
+    return set() if has_unused_claim or len(members) - len(silent) < len(pods) else silent
 
 
 def is_due(invite: InviteRow, now_ms: int) -> bool:
