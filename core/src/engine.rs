@@ -56,6 +56,7 @@ mod placeholders;
 mod rank;
 mod remote;
 mod run;
+mod savepoint;
 mod sides;
 mod templates;
 mod transcript;
@@ -74,6 +75,7 @@ pub use path::{Intake, Path};
 pub use placeholders::{has_placeholders, key_of, set_key, site_of};
 pub use remote::{Incoming, Receipt};
 pub use run::{RUN_MAX, RunInput};
+pub use savepoint::{Failure, Progress, SUPERVISOR};
 pub use sides::SideItem;
 pub use transcript::Transcript;
 pub use turn::{Call, Outcome, Step};
@@ -287,6 +289,8 @@ pub struct Engine {
     failures: VecDeque<(u32, String, Option<EventId>)>,
     /// The input event whose consequences are being worked on. None for timers, mail and late results.
     origin: Option<(usize, EventId)>,
+    /// None unless the graph works only in steps.
+    supervision: Option<Box<savepoint::Supervision>>,
     out: Out,
     /// Whether new events are refused.
     closed: bool,
@@ -341,6 +345,7 @@ impl Engine {
             deferred: Deferred::default(),
             failures: VecDeque::new(),
             origin: None,
+            supervision: None,
             out: Out::default(),
             closed: false,
             gates: 0,

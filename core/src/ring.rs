@@ -189,6 +189,27 @@ impl Ring {
         was_empty
     }
 
+    /// Return how many events were added and not dropped so far.
+    pub(crate) fn added(&self) -> u64 {
+        self.taken + self.len as u64
+    }
+
+    /// Remove the events that have come since `added` returned this number, as if they had never been offered.
+    pub(crate) fn take_back(&mut self, added: u64) {
+        while self.added() > added
+            && let Some(rows) = self.queue.pop_back()
+        {
+            let of = rows.common();
+            let row = self.ledger.row(of.producer, of.incarnation);
+            row.offered -= rows.count() as u64;
+            row.pending -= rows.count() as u64;
+            self.len -= rows.count();
+            self.bytes -= rows.bytes();
+        }
+        self.kept = self.kept.min(self.len);
+        self.kept_places = self.kept_places.min(self.queue.len());
+    }
+
     /// Drop one event at a position of the queue. `remove` chooses it if there are several.
     fn drop(
         &mut self,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,9 @@ from meshfold.core import (
     top,
     value,
 )
+from meshfold.core.kernel.consumer_hooks import ConsumerHooks
+from meshfold.core.model.failure_policy import Retry
+from meshfold.core.operators.savepoints import Savepoints
 from meshfold.core.operators.stage import Port, Stage
 
 A, B, OUT, PULSE, SIDE = (
@@ -50,6 +54,9 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     "capacitor": lambda g: g.capacitor(A, OUT, capacity=3, demand=PULSE, overflow="drop_oldest"),
     "carry": lambda g: g.pipe(A).scan(lambda total, item: total + item, 0),
     "coalesce": lambda g: g.pipe(A).coalesce_latest(2.5),
+    "connection": lambda g: g.pipe(A).stage(
+        Stage("connection", {"capacity": 3, "bytes_max": 99, "overflow": "drop_oldest"}, sides={"out": OUT})
+    ),
     "debounce": lambda g: g.pipe(A).debounce(1.5),
     "dedupe": lambda g: g.pipe(A).dedupe(),
     "distinct": lambda g: g.pipe(A).map(value // 7).distinct(),
@@ -116,6 +123,23 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
 STATELESS = {"filter", "key", "map", "mark", "repair", "with_key"}
 
 
+def publish_step(graph: Graph, step: int, requests: list[str]) -> None:
+    if step == 50:
+        graph.publish(SIDE, step)
+    match step * 7 % 10:
+        case 0 | 1 | 2 | 3:
+            graph.publish(A, step * 37 % 100, key="xy"[step % 2])
+        case 4 | 5 | 6:
+            # It answers the latest request, if there are any.
+            graph.publish(B, step, key="xyz"[step % 3], parents=requests[-1:])
+        case 7:
+            graph.publish(PULSE, step)
+        case 8:
+            graph.publish(GATE, step % 4 < 2)
+        case _:
+            pass
+
+
 def run(plan: Callable[[Graph], Any], every: int | None) -> list[Any]:
     """All results of 90 steps; after each `every` of them the process ends, and another one goes on."""
     clock = ManualClock(10**18)
@@ -138,21 +162,10 @@ def run(plan: Callable[[Graph], Any], every: int | None) -> list[Any]:
             state = operator.checkpoint()
             graph, operator = begin()
             operator.restore(state)
-        if step == 50:
-            graph.publish(SIDE, step)
-        match step * 7 % 10:
-            case 0 | 1 | 2 | 3:
-                graph.publish(A, step * 37 % 100, key="xy"[step % 2])
-            case 4 | 5 | 6:
-                # It answers the latest request, if there are any.
-                graph.publish(B, step, key="xyz"[step % 3], parents=requests[-1:])
-            case 7:
-                graph.publish(PULSE, step)
-            case 8:
-                graph.publish(GATE, step % 4 < 2)
-            case _:
-                clock.advance(step % 5)
-                graph.advance()
+        publish_step(graph, step, requests)
+        if step * 7 % 10 == 9:
+            clock.advance(step % 5)
+            graph.advance()
     return results
 
 
@@ -162,6 +175,46 @@ def test_an_operator_goes_on_in_a_new_graph_as_if_it_had_not_been_stopped(name: 
     assert len(expected) > 2
     for every in (1, 4, 13):
         assert run(PLANS[name], every) == expected
+
+
+def run_in_steps(plan: Callable[[Graph], Any], *, with_failures: bool) -> list[Any]:
+    """All results of 90 steps. Before each, the next three may be tried and rolled back."""
+    clock = ManualClock(10**18)
+    graph = Graph(clock=clock, seed=1)
+    results = list[Any]()
+    requests = list[str]()
+    graph.observe(OUT, lambda event: (results.append((event.id, event.value)), requests.append(event.id)))
+    if not isinstance(planned := plan(graph), Operator):
+        planned.observe(results.append)
+    failing = route("check", "test", "failing", schema=Schema.int())
+    graph.pipe(failing).observe(lambda number: 1 // number)
+    savepoints = Savepoints(graph, ConsumerHooks(Retry()), (), ())
+
+    def work(*steps: int) -> None:
+        graph.advance()
+        for step in steps:
+            publish_step(graph, step, requests)
+
+    def fail(step: int) -> None:
+        work(step + 2, step, step + 1)
+        graph.publish(failing, 0)
+
+    for step in range(90):
+        clock.advance(step % 5 if step * 7 % 10 == 9 else 0)
+        if with_failures:
+            counts = len(results), len(requests)
+            assert savepoints.attempt(partial(fail, step), 99).failures
+            savepoints.roll_back()
+            del results[counts[0] :], requests[counts[1] :]
+        assert not savepoints.attempt(partial(work, step), 99).failures
+    return results
+
+
+@pytest.mark.parametrize("name", PLANS)
+def test_an_operator_goes_on_after_a_rollback_as_if_the_step_had_not_happened(name: str) -> None:
+    expected = run_in_steps(PLANS[name], with_failures=False)
+    assert len(expected) > 2
+    assert run_in_steps(PLANS[name], with_failures=True) == expected
 
 
 def test_every_operator_of_the_engine_is_among_them() -> None:

@@ -52,6 +52,7 @@ pub(crate) struct State {
     /// Whether a function is called with each failure.
     pub(crate) tells: bool,
     pub(crate) raised: Raised,
+    pub(crate) exceptions: crate::savepoint::Exceptions,
     /// The number of turns that have ended.
     pub(crate) turns: u64,
     pub(crate) threads: Threads,
@@ -260,6 +261,7 @@ impl GraphBase {
                 sleepers: false,
                 tells: false,
                 raised: Raised::default(),
+                exceptions: crate::savepoint::Exceptions::new(),
                 turns: 0,
                 threads: Threads::default(),
                 process: process(),

@@ -40,6 +40,7 @@ mod route;
 mod rows;
 mod run;
 mod saved_state;
+mod savepoint;
 mod sealing;
 mod spans;
 mod spare;
@@ -138,6 +139,11 @@ mod _native {
     };
     #[pymodule_export]
     use crate::saved_state::{load_operator, route_index, save_operator, settle_operator};
+    #[pymodule_export]
+    use crate::savepoint::{
+        begin_step, end_step, fail_step, has_busy_operator, has_results, isolate_tick,
+        step_progress, supervise, take_result,
+    };
     #[pymodule_export]
     use crate::sealing::{EventFrame, RouteSeal, SectionKey, SigningKey, VerifyingKey};
     #[pymodule_export]

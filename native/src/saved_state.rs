@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meshfold_core::object::unsaved_during;
+use meshfold_core::object::{Object, unsaved_during};
 use meshfold_core::operator::Extent;
 use meshfold_core::payload::Payload;
 use meshfold_core::translation::{Target, Translation};
@@ -38,6 +38,26 @@ pub(crate) fn settle_operator(graph: &GraphBase, id: u32) {
     graph.state().engine.settle_state(id);
 }
 
+/// Return the error for the state of the operator with this name.
+pub(crate) fn unsavable(py: Python<'_>, name: &str, why: &str) -> PyErr {
+    let what = format!("the state of {name} cannot be saved: {why}");
+    let fix = "let the functions before it return numbers, texts, times, records, and lists or dicts of them";
+    error(py, "WiringError", &what, fix, ("item", "state"))
+}
+
+/// Give Python objects in the state of an operator their bytes.
+pub(crate) fn prepare_all(py: Python<'_>, name: &str, objects: &[Object]) -> PyResult<()> {
+    objects.iter().try_for_each(|object| {
+        prepare_saving(py, object).map_err(|why| {
+            if why.is_instance_of::<PyTypeError>(py) {
+                unsavable(py, name, &why.value(py).to_string())
+            } else {
+                why
+            }
+        })
+    })
+}
+
 /// Return a layer of each stage of an operator. Python objects in it get their bytes first.
 pub(crate) fn save(
     graph: &GraphBase,
@@ -46,23 +66,10 @@ pub(crate) fn save(
     name: &str,
     extent: Extent,
 ) -> PyResult<Vec<Vec<u8>>> {
-    let refused = |why: &str| {
-        let what = format!("the state of {name} cannot be saved: {why}");
-        let fix = "let the functions before it return numbers, texts, times, records, and lists or dicts of them";
-        error(py, "WiringError", &what, fix, ("item", "state"))
-    };
     let attempt = || {
         let (saved, unsaved) = unsaved_during(|| graph.state().engine.save(id, extent));
-        for object in &unsaved {
-            prepare_saving(py, object).map_err(|why| {
-                if why.is_instance_of::<PyTypeError>(py) {
-                    refused(&why.value(py).to_string())
-                } else {
-                    why
-                }
-            })?;
-        }
-        let states = saved.map_err(|why| refused(&why.0))?;
+        prepare_all(py, name, &unsaved)?;
+        let states = saved.map_err(|why| unsavable(py, name, &why.0))?;
         PyResult::Ok(unsaved.is_empty().then_some(states))
     };
     if let Some(states) = attempt()? {

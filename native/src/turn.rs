@@ -265,6 +265,9 @@ impl GraphBase {
                         });
                         if let Err(error) = &result {
                             self.direct_observer_raised(edge, tag, error);
+                            self.keep_exception(py, error);
+                            let why = error.to_string();
+                            self.state().engine.fail_step(edge, &why, None);
                         }
                         self.note(py, edge, result, &mut interrupted);
                     }
@@ -323,6 +326,7 @@ impl GraphBase {
         let outcome = match callback.as_deref() {
             Some(Callback::Node(functions)) => {
                 let result = functions.run(py, self, call.function, &call.item.value);
+                let result = result.inspect_err(|error| self.keep_exception(py, error));
                 outcome_of(py, result, interrupted)
             }
             _ => Outcome::Discard,

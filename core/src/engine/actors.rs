@@ -14,6 +14,9 @@ use crate::operator::inputs::Inputs;
 use crate::operator::{Fate, Move, Operator};
 use crate::registry::DropReason;
 
+/// In a supervised graph, results wait for a step. This many may be sent ahead on one output.
+const SUPERVISED_CREDIT: usize = 1024;
+
 /// Actors that have results.
 #[derive(Default)]
 pub(super) struct Senders {
@@ -72,6 +75,7 @@ impl Engine {
 
     /// Act on what has changed in the inbox or the backlog of a node, if it has one.
     pub fn attend(&mut self, id: u32) {
+        self.announce_change();
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
@@ -108,7 +112,7 @@ impl Engine {
     /// Complete a leased tick, and take its results. Returns false, and only discards them, if the lease has ended.
     /// `free`: no turn is running, and the caller runs one next.
     pub fn complete(&mut self, id: u32, lease: u64, results: &mut Vec<Emit>, free: bool) -> bool {
-        if free && self.complete_at_once(id, lease, results).is_some() {
+        if free && !self.is_supervised() && self.complete_at_once(id, lease, results).is_some() {
             return true;
         }
         let (results, now) = (std::mem::take(results), self.clock);
@@ -143,6 +147,9 @@ impl Engine {
 
     /// Start the turn of a result that has credit. Returns false if no actor had results.
     pub(super) fn send_result(&mut self) -> bool {
+        if self.holds_results() {
+            return false;
+        }
         let Some(id) = self.senders.ready.pop_front() else {
             return false;
         };
@@ -157,6 +164,10 @@ impl Engine {
                 full |= 1 << output;
             } else if let Some(mut result) = self.inbox(id).and_then(|inbox| inbox.take(output)) {
                 result.item.ingest = self.clock;
+                if let Some(supervision) = &mut self.supervision {
+                    supervision.sends(Some((id, output)));
+                    self.origin = Some((route, self.next_id(route)));
+                }
                 self.turn_reserved = self
                     .spend(route, result.payload.len(), self.clock)
                     .ok()
@@ -186,6 +197,9 @@ impl Engine {
         if !self.has_credit(route) {
             self.senders.blocked.insert(id);
         } else if let Some(operator) = self.nodes.get_mut(&id).and_then(|node| node.operator(0)) {
+            if let Some(supervision) = &mut self.supervision {
+                supervision.sends(None);
+            }
             operator.on_credit(self.now.max(self.clock), &mut self.out);
             self.due = self.due.min(operator.deadline().unwrap_or(i64::MAX));
             self.spill(id, 0);
@@ -264,7 +278,12 @@ impl Engine {
     /// Return how many values a tick may send on an output now; see `Inbox::credit`.
     pub fn send_credit(&mut self, id: u32, lease: u64, output: usize) -> Option<usize> {
         let room = self.available(self.nodes.get(&id)?.sides.get(output)?.2);
-        self.inbox(id)?.credit(lease, output, room)
+        let most = if self.is_supervised() {
+            SUPERVISED_CREDIT
+        } else {
+            usize::MAX
+        };
+        self.inbox(id)?.credit(lease, output, room.min(most))
     }
 
     /// Send a value of a running tick. With the lease 0, the value has no parents.

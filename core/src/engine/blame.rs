@@ -51,6 +51,12 @@ impl Engine {
 
     /// Count a failure of a stage and keep its message for the caller.
     pub(super) fn fail_at(&mut self, id: u32, stage: usize, why: String) {
+        self.record_failure(id, Some(stage), &why, None);
+        self.count_failure_at(id, stage, why);
+    }
+
+    /// Like `fail_at`, for a failure that is recorded already.
+    pub(super) fn count_failure_at(&mut self, id: u32, stage: usize, why: String) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.failed += 1;
         }
@@ -100,6 +106,7 @@ impl Engine {
                         open.push((sink, is_collected));
                         (*edge == id).then_some(is_collected)
                     }
+                    Some(Kind::Direct) => (*edge == id).then_some(is_collected),
                     _ => None,
                 };
                 match arrives_collected {

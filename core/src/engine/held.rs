@@ -12,6 +12,7 @@ use crate::operator::Item;
 use crate::payload::Payload;
 
 /// A result that waits to become an event.
+#[derive(Clone)]
 struct Result {
     operator: Arc<str>,
     item: Item,
@@ -19,7 +20,7 @@ struct Result {
 }
 
 /// Everything that waits for credit.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Held {
     /// Waiting results, by the route that they go to.
     results: BTreeMap<usize, VecDeque<Result>>,
@@ -91,6 +92,7 @@ impl Engine {
     #[inline]
     pub fn resume_held(&mut self) -> bool {
         self.senders.resume();
+        self.announce_change();
         if !self.held.mailboxes.is_empty() || !self.held.results.is_empty() {
             self.admit_held();
         }

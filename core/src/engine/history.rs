@@ -8,7 +8,7 @@ use crate::brief::Brief;
 use crate::event::{Event, EventId};
 
 /// Events, oldest first.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct History {
     events: VecDeque<Arc<Event>>,
     /// These follow `events`.

@@ -23,19 +23,70 @@ pub(super) struct Newest {
     arrived: u64,
     bytes: usize,
     evicted: u64,
+    undo: Option<Undo>,
+}
+
+type Placed = (u64, Arc<Event>);
+
+/// The table at the savepoint: its counts, and what each key had before it changed.
+struct Undo {
+    arrived: u64,
+    bytes: usize,
+    evicted: u64,
+    replaced: Vec<(Option<Arc<str>>, Option<Placed>)>,
 }
 
 impl Newest {
+    pub(super) fn savepoint(&mut self) {
+        self.undo = Some(Undo {
+            arrived: self.arrived,
+            bytes: self.bytes,
+            evicted: self.evicted,
+            replaced: Vec::new(),
+        });
+    }
+
+    pub(super) fn release(&mut self) {
+        self.undo = None;
+    }
+
+    /// Return to the savepoint. Returns false if the table is younger than that.
+    pub(super) fn roll_back(&mut self) -> bool {
+        let Some(undo) = self.undo.take() else {
+            return false;
+        };
+        for (key, before) in undo.replaced.into_iter().rev() {
+            match before {
+                Some(before) => self.by_key.insert(key, before),
+                None => self.by_key.remove(&key),
+            };
+        }
+        (self.bytes, self.evicted) = (undo.bytes, undo.evicted);
+        true
+    }
+
+    /// Record what a key had, unless that has come after the savepoint.
+    fn replaced(&mut self, key: Option<&Arc<str>>, before: Option<Placed>) {
+        if let Some(undo) = &mut self.undo
+            && before
+                .as_ref()
+                .is_none_or(|(place, _)| *place <= undo.arrived)
+        {
+            undo.replaced.push((key.cloned(), before));
+        }
+    }
+
     fn put(&mut self, event: &Arc<Event>, bytes_max: usize) {
         self.arrived += 1;
         self.bytes += size(event);
         let place = (self.arrived, event.clone());
-        if let Some(known) = self.by_key.get_mut(&event.key) {
+        let before = if let Some(known) = self.by_key.get_mut(&event.key) {
             self.bytes -= size(&known.1);
-            *known = place;
+            Some(std::mem::replace(known, place))
         } else {
-            self.by_key.insert(event.key.clone(), place);
-        }
+            self.by_key.insert(event.key.clone(), place)
+        };
+        self.replaced(event.key.as_ref(), before);
         if self.by_key.len() > KEYS_MAX || self.bytes > bytes_max {
             self.evict(bytes_max);
         }
@@ -55,8 +106,9 @@ impl Newest {
             {
                 break;
             }
-            if let Some((_, event)) = self.by_key.remove(&key) {
-                self.bytes -= size(&event);
+            if let Some(before) = self.by_key.remove(&key) {
+                self.bytes -= size(&before.1);
+                self.replaced(key.as_ref(), Some(before));
                 self.evicted += 1;
             }
         }

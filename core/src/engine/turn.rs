@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::blame::about_result;
+use super::blame::{AT_END, about_result};
 use super::{Engine, Kind, Moment, RunCall, SideItem};
 use crate::brief::Brief;
 use crate::event::{Event, EventId};
@@ -183,6 +183,9 @@ impl Engine {
                         None => continue,
                     }
                 };
+                if self.supervision.as_mut().is_some_and(|it| it.skips(&event)) {
+                    continue;
+                }
                 if !self.reserved.is_empty() {
                     self.turn_reserved = self.reserved.remove(&event.id());
                 }
@@ -202,7 +205,7 @@ impl Engine {
             && self.wakes.is_empty()
             && self.spills.is_empty()
             && self.mail.is_empty()
-            && self.senders.ready.is_empty()
+            && (self.senders.ready.is_empty() || self.holds_results())
             && self.turn_reserved.is_none()
             && self.observers.is_empty()
             && self.failures.is_empty()
@@ -468,8 +471,9 @@ impl Engine {
         for why in out.failures.drain(..) {
             self.fail_at(id, stage, why);
         }
-        for why in out.failed_results.drain(..) {
-            self.fail(id, why);
+        for (why, result) in out.failed_results.drain(..) {
+            self.record_failure(id, None, &why, Some(result));
+            self.count_failure_at(id, AT_END, why);
         }
         let below = self.stack.len();
         for (side, item) in out.items.drain(..) {
@@ -626,10 +630,11 @@ impl Engine {
         };
         match (outcome, function) {
             (Outcome::Failed(mut why), _) => {
-                if self.gets_collected(id, stage) {
+                self.record_failure(id, Some(stage), &why, Some((item.key.clone(), item.time)));
+                if self.gets_collected(id, stage) && !self.is_supervised() {
                     why = about_result(&why, item.key.as_deref(), item.time);
                 }
-                self.fail_at(id, stage, why);
+                self.count_failure_at(id, stage, why);
             }
             (Outcome::Discard, None) => node.emitted += 1,
             (Outcome::Discard, Some(_)) => {}
@@ -720,7 +725,7 @@ impl Engine {
 
     /// Whether a deadline must be handled before an event that arrives at `now`.
     pub(super) fn is_due(&self, now: i64) -> bool {
-        self.due <= now && (self.now < now || self.begins())
+        self.due <= now && (self.now < now || self.begins()) && !self.is_supervised()
     }
 
     /// Report the time that the caller has read from its clocks.
@@ -738,6 +743,9 @@ impl Engine {
     /// `Idle`.
     pub fn advance(&mut self, now: i64) {
         self.now = self.now.max(now);
+        if self.holds_timers() {
+            return;
+        }
         self.tick_mail(now);
         self.end_routes(now);
         let mut due: Vec<(u32, usize)> = Vec::new();

@@ -159,6 +159,7 @@ impl Engine {
                 event.seq += u64::from(row);
                 self.blame((route, event), id, stage)
             });
+            self.record_failure(id, None, &why, None);
             self.failures.push_back((id, why, origin));
         }
         execution.observed.sort_by_key(|call| (call.0, call.1));
@@ -472,12 +473,12 @@ impl Engine {
                 let why = out.failed_results.drain(..);
                 execution
                     .failed
-                    .extend(why.map(|why| (row, at.0, AT_END, why)));
+                    .extend(why.map(|(why, _)| (row, at.0, AT_END, why)));
             }
             let why = out.failed_results.drain(..);
             execution
                 .failed
-                .extend(why.map(|why| (0, at.0, AT_END, why)));
+                .extend(why.map(|(why, _)| (0, at.0, AT_END, why)));
             let faults = out.faults.drain(..);
             execution
                 .failed

@@ -166,7 +166,7 @@ struct RollingSettings {
     keys_max: usize,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct State {
     fold: Fold,
     trail: Trail,

@@ -8,6 +8,7 @@
 //! - Ticks complete in the order they were formed, whatever the order in which they are settled.
 //! - A lease is settled once. A later attempt to settle it changes nothing.
 //! - With `stored`, a tick is leased and a result is sent only after the caller has confirmed that it is on disk.
+//! - A tick that is formed after a savepoint is not leased before that ends. So a rollback undoes no work of the actor.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -160,7 +161,7 @@ pub struct Entry {
 }
 
 /// A result that waits for credit.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Unsent {
     number: u64,
     pub(crate) item: Item,
@@ -200,6 +201,10 @@ pub struct Inbox {
     leases: u64,
     /// Ticks and results up to this number are on disk.
     confirmed: u64,
+    /// The number of the latest tick or result at the savepoint. `u64::MAX` without one.
+    released: u64,
+    /// The results that were sent since then, with their outputs.
+    sent: Vec<(usize, Unsent)>,
     /// Whether the last call of `lease` found nothing.
     pub asleep: bool,
     /// Whether a result has found no credit.
@@ -232,6 +237,8 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         state,
         taints,
         leases: 0,
+        released: u64::MAX,
+        sent: Vec::new(),
         asleep: true,
         blocked: false,
         stopped: false,
@@ -326,7 +333,7 @@ impl Inbox {
         };
         let at = self.state.ticks.iter().position(open)?;
         let entry = &self.state.ticks[at];
-        (entry.pause.is_none() && entry.number <= self.confirmed).then_some(at)
+        (entry.pause.is_none() && entry.number <= self.confirmed.min(self.released)).then_some(at)
     }
 
     /// Lease the next tick. If there is none, the caller is woken when there may be one.
@@ -446,7 +453,17 @@ impl Inbox {
     }
 
     pub(crate) fn take(&mut self, output: usize) -> Option<Unsent> {
-        self.state.unsent[output].pop_front()
+        let result = self.state.unsent[output].pop_front()?;
+        if self.released != u64::MAX {
+            self.sent.push((output, result.clone()));
+        }
+        Some(result)
+    }
+
+    /// How many ticks have failed, and are not complete.
+    pub fn failing(&self) -> usize {
+        let is_failing = |entry: &&Entry| entry.failures > 0 && entry.results.is_none();
+        self.state.ticks.iter().filter(is_failing).count()
     }
 
     fn unsent(&self) -> usize {
@@ -614,6 +631,39 @@ impl Operator for Inbox {
             ("stopped", usize::from(self.stopped)),
         ];
         figures.map(|(name, figure)| (name, figure as u64)).into()
+    }
+
+    fn isolate(&mut self, on: bool) {
+        if let Some(tick) = &mut self.tick {
+            tick.isolate(on);
+        }
+    }
+
+    /// Workers settle ticks meanwhile. So only what the graph does is recorded: it adds ticks, and takes results.
+    fn savepoint(&mut self) -> Result<Vec<u8>, BuildError> {
+        self.released = self.state.number;
+        let waiting = self.tick.as_ref().filter(|tick| tick.depth() > 0);
+        waiting.map_or(Ok(Vec::new()), Tick::save)
+    }
+
+    fn release(&mut self) {
+        self.released = u64::MAX;
+        self.sent.clear();
+    }
+
+    fn roll_back(&mut self, own: &[u8]) -> Result<(), BuildError> {
+        let released = std::mem::replace(&mut self.released, u64::MAX);
+        let stays = |entry: &Entry| entry.number <= released || entry.cause != Cause::Events;
+        self.state.ticks.retain(stays);
+        while let Some((output, result)) = self.sent.pop() {
+            self.state.unsent[output].push_front(result);
+        }
+        match &mut self.tick {
+            Some(tick) if own.is_empty() => tick.clear(),
+            Some(tick) => tick.load(own)?,
+            None => {}
+        }
+        Ok(())
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {

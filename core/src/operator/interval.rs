@@ -13,7 +13,7 @@ use serde_json::Value as Config;
 
 use super::ahead::Fits;
 use super::compute::Keys;
-use super::keyed::{Key, Keyed, keys_default};
+use super::keyed::{Key, Keyed, Undone, keys_default};
 use super::watermark::{Beat, Clock, TimeSettings, Watermark};
 use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Operator, Out, Table, Upstream, config, load, save};
@@ -61,7 +61,7 @@ impl Side {
     }
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct State {
     watermark: Watermark,
     order: u64,
@@ -83,6 +83,8 @@ struct Interval {
     /// Whether a later stage wants the watermark.
     leads: bool,
     state: State,
+    /// A copy of it, because saved bytes leave out when each source was heard.
+    at_savepoint: State,
     sides: [Side; 2],
     /// The place of each item, oldest first. This saves a search when items are removed.
     places: BTreeMap<(i64, u64), (usize, Key)>,
@@ -112,6 +114,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         items_max: items_max.max(1),
         leads: false,
         state: State::default(),
+        at_savepoint: State::default(),
         sides: [Side::new(), Side::new()],
         places: BTreeMap::new(),
     }))
@@ -137,8 +140,7 @@ impl Interval {
         let (wall, watermark) = (out.wall(now), &mut self.state.watermark);
         if watermark.begins_anew(&self.clock, time, now, wall) {
             // Stored items would otherwise match later items with the same time of day.
-            self.sides = [Side::new(), Side::new()];
-            self.places.clear();
+            self.forget_all();
         }
         let fits = self.state.watermark.fits(&self.clock, time, wall);
         if fits == Fits::No {
@@ -221,6 +223,15 @@ impl Interval {
         self.places.insert(place, (port, key));
     }
 
+    fn forget_all(&mut self) {
+        for side in &mut self.sides {
+            side.kept.clear();
+            side.ids.clear();
+            side.len = 0;
+        }
+        self.places.clear();
+    }
+
     fn forget(&mut self) {
         let Some(closed) = self.state.watermark.closed(&self.clock) else {
             return;
@@ -296,8 +307,7 @@ impl Operator for Interval {
 
     fn on_end(&mut self, _now: i64, _out: &mut Out) {
         self.state.watermark = Watermark::default();
-        self.sides = [Side::new(), Side::new()];
-        self.places.clear();
+        self.forget_all();
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
@@ -336,6 +346,32 @@ impl Operator for Interval {
                 side.len += entry.state.len();
             }
         }
+        Ok(())
+    }
+
+    fn savepoint(&mut self) -> Result<Vec<u8>, BuildError> {
+        self.tables().into_iter().for_each(Table::savepoint);
+        self.at_savepoint.clone_from(&self.state);
+        Ok(Vec::new())
+    }
+
+    fn roll_back(&mut self, _own: &[u8]) -> Result<(), BuildError> {
+        for (port, side) in self.sides.iter_mut().enumerate() {
+            side.kept.roll_back_with(|undone, entry| {
+                for (place, item) in &entry.state {
+                    if undone == Undone::Leaves {
+                        side.len -= 1;
+                        side.ids.remove(&item.id);
+                        self.places.remove(place);
+                    } else {
+                        side.len += 1;
+                        side.ids.extend((item.edge != 0).then_some(item.id));
+                        self.places.insert(*place, (port, entry.key.clone()));
+                    }
+                }
+            });
+        }
+        self.state.clone_from(&self.at_savepoint);
         Ok(())
     }
 

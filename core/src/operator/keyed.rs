@@ -4,6 +4,7 @@
 //! evicted key returns, it starts with a new state, and its next result is tainted.
 
 mod changes;
+mod undo;
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -13,6 +14,8 @@ use hashbrown::HashTable;
 use serde::{Deserialize, Serialize};
 
 use self::changes::{Change, Changes};
+pub(super) use self::undo::Undone;
+use self::undo::{Logged, LostLogged, Undo};
 use crate::event::mix;
 use crate::registry::DELIVERY_DROPPED;
 
@@ -32,7 +35,7 @@ pub(super) fn keys_default() -> usize {
 /// The entry of one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Entry<S> {
-    key: Key,
+    pub(super) key: Key,
     /// Taints for the key's next result, because something was lost.
     pub(super) mark: u64,
     /// The state of the key.
@@ -45,6 +48,9 @@ pub(super) struct Entry<S> {
     newer: usize,
     #[serde(skip)]
     change: Change,
+    /// The number of the last savepoint that has a copy of it, or in which it was created.
+    #[serde(skip)]
+    copied_in: u32,
 }
 
 /// States by partition key, ordered by the last item of each key.
@@ -60,6 +66,7 @@ pub(super) struct Keyed<S> {
     lost: Lost,
     evicted: u64,
     changes: Changes,
+    undo: Undo<S>,
 }
 
 /// Hashes of evicted keys. It holds the latest ones, at most as many as there may be keys.
@@ -72,6 +79,8 @@ struct Lost {
     /// The number of the last eviction that is settled, and which of the keys up to it have returned since.
     settled: u64,
     returned: Vec<u64>,
+    /// The changes since the savepoint, if there is one.
+    log: Option<Vec<LostLogged>>,
 }
 
 impl Lost {
@@ -85,12 +94,16 @@ impl Lost {
         self.forget(hash);
         self.count += 1;
         self.known.insert(hash, self.count);
+        self.note(LostLogged::Known(hash, None));
         self.order.push_back((hash, self.count));
-        while self.order.len() > max.min(LOST_MAX) {
-            if let Some((oldest, number)) = self.order.pop_front()
-                && self.known.get(&oldest) == Some(&number)
-            {
+        self.note(LostLogged::Pushed);
+        while self.order.len() > max.min(LOST_MAX)
+            && let Some((oldest, number)) = self.order.pop_front()
+        {
+            self.note(LostLogged::Popped((oldest, number)));
+            if self.known.get(&oldest) == Some(&number) {
                 self.known.remove(&oldest);
+                self.note(LostLogged::Known(oldest, Some(number)));
             }
         }
     }
@@ -106,6 +119,7 @@ impl Lost {
 
     fn forget(&mut self, hash: u64) -> bool {
         let number = self.known.remove(&hash);
+        self.note(LostLogged::Known(hash, number));
         if number.is_some_and(|number| number <= self.settled) {
             self.returned.push(hash);
         }
@@ -122,7 +136,7 @@ impl Lost {
     }
 }
 
-impl<S> Keyed<S> {
+impl<S: Clone> Keyed<S> {
     /// Create a table for at most `max` keys, but at least one.
     pub(super) fn new(max: usize) -> Self {
         Self {
@@ -135,6 +149,7 @@ impl<S> Keyed<S> {
             lost: Lost::default(),
             evicted: 0,
             changes: Changes::default(),
+            undo: Undo::new(),
         }
     }
 
@@ -175,6 +190,7 @@ impl<S> Keyed<S> {
     pub(super) fn get_mut(&mut self, key: &Key) -> Option<&mut Entry<S>> {
         let place = self.place(key)?;
         let entry = &mut self.entries[place];
+        self.undo.changing(place, entry);
         if entry.change == Change::None {
             entry.change = Change::Altered;
             self.changes.altered.push(key.clone());
@@ -206,7 +222,10 @@ impl<S> Keyed<S> {
     /// Like `touch`, with a function that creates the state.
     pub(super) fn touch_or(&mut self, key: &Key, fresh: impl FnOnce() -> S) -> &mut Entry<S> {
         let place = if let Some(place) = self.place(key) {
+            self.undo.changing(place, &mut self.entries[place]);
             if place != self.newest {
+                self.undo
+                    .note(Logged::Moved(place, self.entries[place].older));
                 self.unlink(place);
                 self.link(place);
             }
@@ -263,11 +282,20 @@ impl<S> Keyed<S> {
     /// Like `iter`, but mutable and in no order.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Entry<S>> {
         self.changes.are_known = false;
+        for (place, entry) in self.entries.iter_mut().enumerate() {
+            self.undo.changing(place, entry);
+        }
         self.entries.iter_mut()
     }
 
     /// Remove all keys. This does not count as eviction.
     pub(super) fn clear(&mut self) {
+        if self.undo.is_open() {
+            while let Some(key) = self.entries.last().map(|entry| entry.key.clone()) {
+                self.take(&key);
+            }
+            return;
+        }
         self.changes = Changes::default();
         self.places.clear();
         self.entries.clear();
@@ -283,7 +311,9 @@ impl<S> Keyed<S> {
             older: NONE,
             newer: NONE,
             change: Change::New,
+            copied_in: self.undo.number,
         };
+        self.undo.note(Logged::Added);
         self.entries.push(entry);
         let place = self.entries.len() - 1;
         self.index(place);
@@ -308,6 +338,7 @@ impl<S> Keyed<S> {
     /// Remove and return the entry of a key.
     pub(super) fn take(&mut self, key: &Key) -> Option<Entry<S>> {
         let place = self.place(key)?;
+        self.undo.taking(place, &self.entries[place]);
         self.unindex(place);
         self.unindex(self.len() - 1);
         self.unlink(place);

@@ -45,6 +45,11 @@ impl Lookout {
         Self { stage, beat, told }
     }
 
+    /// Tell the stage again, because it has been rolled back.
+    pub(crate) fn forget(&mut self) {
+        self.told = None;
+    }
+
     #[inline]
     fn is_news(&mut self, id: &EventId, time: i64) -> bool {
         let source = (id.producer, id.route);

@@ -4,6 +4,8 @@
 //! in the items, and in `on_time` if the operator asked for it. It calls no foreign code, and its state is bounded. To
 //! add an operator, create a file in this folder with a `build` function, and add a line to `build` below.
 
+use std::sync::Arc;
+
 use serde::de::DeserializeOwned;
 use serde_json::Value as Config;
 
@@ -16,6 +18,7 @@ mod await_ack;
 mod capacitor;
 pub mod chunk;
 mod compute;
+mod connection;
 mod distinct;
 mod fan_in;
 mod fold;
@@ -207,6 +210,30 @@ pub trait Operator: Send {
         Ok(())
     }
 
+    /// Begin to record changes, and return what `roll_back` needs besides that record.
+    fn savepoint(&mut self) -> Result<Vec<u8>, BuildError> {
+        self.tables().into_iter().for_each(Table::savepoint);
+        self.save()
+    }
+
+    /// Keep the changes since `savepoint`.
+    fn release(&mut self) {
+        self.tables().into_iter().for_each(Table::release);
+    }
+
+    /// Undo the changes since `savepoint`. Implement this if `load` visits every key, or `save` leaves something out.
+    fn roll_back(&mut self, own: &[u8]) -> Result<(), BuildError> {
+        self.tables().into_iter().for_each(Table::roll_back);
+        if own.is_empty() {
+            Ok(())
+        } else {
+            self.load(own)
+        }
+    }
+
+    /// Put aside (true) or bring back (false) the events that wait for partners, so that the next ones form a tick.
+    fn isolate(&mut self, _on: bool) {}
+
     /// Adjust a loaded state that comes from another graph. Events of the producer `from` now belong to `to`. Implement
     /// this if the state contains producers.
     fn adopt(&mut self, _from: Tag, _to: Tag) {}
@@ -220,13 +247,16 @@ pub struct Out {
     pub(crate) moves: Vec<Move>,
     pub(crate) failures: Vec<String>,
     /// Failures of results, which are not those of the present item.
-    pub(crate) failed_results: Vec<String>,
+    pub(crate) failed_results: Vec<(String, ResultOf)>,
     /// Failures of rows of a chunk.
     pub(crate) faults: Vec<(u32, &'static str)>,
     pub(crate) more: bool,
     /// The difference between the wall clock and the steady clock, ns.
     pub(crate) ahead: i64,
 }
+
+/// The key and the time of a result.
+pub type ResultOf = (Option<Arc<str>>, i64);
 
 /// The main output.
 pub(crate) const MAIN: usize = usize::MAX;
@@ -299,8 +329,8 @@ impl Out {
     }
 
     /// Like `fail`, for a timer or a window. The present item has only moved the time, and is not to blame.
-    pub fn fail_result(&mut self, why: impl Into<String>) {
-        self.failed_results.push(why.into());
+    pub fn fail_result(&mut self, why: impl Into<String>, result: ResultOf) {
+        self.failed_results.push((why.into(), result));
     }
 
     /// Like `fail`, for the row of a chunk that the value `row` of the run caused.
@@ -375,6 +405,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "await_ack" => await_ack::build(with),
         "capacitor" => capacitor::build(with),
         "coalesce" => pace::coalesce(with),
+        "connection" => connection::build(with),
         "distinct" => distinct::build(with),
         "fan_in" => fan_in::build(with),
         "inbox" => inbox::build(with),

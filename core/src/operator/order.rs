@@ -33,6 +33,8 @@ struct RecentIds {
     order: VecDeque<EventId>,
     /// How many were added since the table was settled. At least as many as there are, if it never was.
     unsettled: usize,
+    /// Since the savepoint: `unsettled` as it was, and the id that each new one has pushed out.
+    undo: Option<(usize, Vec<Option<EventId>>)>,
 }
 
 impl RecentIds {
@@ -42,6 +44,7 @@ impl RecentIds {
             known: HashSet::new(),
             order: VecDeque::new(),
             unsettled: usize::MAX,
+            undo: None,
         }
     }
 
@@ -52,10 +55,13 @@ impl RecentIds {
         }
         self.order.push_back(id);
         self.unsettled = self.unsettled.saturating_add(1);
-        if self.order.len() > self.max
-            && let Some(oldest) = self.order.pop_front()
-        {
-            self.known.remove(&oldest);
+        let is_over = self.order.len() > self.max;
+        let oldest = is_over.then(|| self.order.pop_front()).flatten();
+        if let Some(oldest) = &oldest {
+            self.known.remove(oldest);
+        }
+        if let Some((_, log)) = &mut self.undo {
+            log.push(oldest);
         }
         true
     }
@@ -87,6 +93,30 @@ impl Table for RecentIds {
 
     fn settle(&mut self) {
         self.unsettled = 0;
+    }
+
+    fn savepoint(&mut self) {
+        self.undo = Some((self.unsettled, Vec::new()));
+    }
+
+    fn release(&mut self) {
+        self.undo = None;
+    }
+
+    fn roll_back(&mut self) {
+        let Some((unsettled, log)) = self.undo.take() else {
+            return;
+        };
+        self.unsettled = unsettled;
+        for oldest in log.into_iter().rev() {
+            if let Some(added) = self.order.pop_back() {
+                self.known.remove(&added);
+            }
+            if let Some(oldest) = oldest {
+                self.known.insert(oldest);
+                self.order.push_front(oldest);
+            }
+        }
     }
 }
 

@@ -39,7 +39,7 @@ enum When {
     Pulse,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Held {
     item: Option<Item>,
     due: i64,
@@ -180,7 +180,7 @@ impl Operator for Hold {
     }
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Closed {
     until: i64,
     has_dropped: bool,

@@ -46,7 +46,7 @@ struct Quorum {
     ends: BTreeSet<(i64, Key)>,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Proposal {
     /// Bit m is set if member m has voted.
     members: u64,
@@ -76,6 +76,13 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 }
 
 impl Quorum {
+    fn list_ends(&mut self) {
+        let proposals = self.proposals.iter();
+        self.ends = proposals
+            .map(|(name, entry)| (entry.state.due, name.clone()))
+            .collect();
+    }
+
     fn end_overdue(&mut self, now: i64, out: &mut Out) {
         while self.ends.first().is_some_and(|(due, _)| now >= *due) {
             let Some((_, name)) = self.ends.pop_first() else {
@@ -177,10 +184,13 @@ impl Operator for Quorum {
         for entry in self.proposals.iter_mut() {
             entry.state.due = entry.state.due.min(latest);
         }
-        let proposals = self.proposals.iter();
-        self.ends = proposals
-            .map(|(name, entry)| (entry.state.due, name.clone()))
-            .collect();
+        self.list_ends();
+    }
+
+    fn roll_back(&mut self, _own: &[u8]) -> Result<(), BuildError> {
+        self.proposals.roll_back();
+        self.list_ends();
+        Ok(())
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {

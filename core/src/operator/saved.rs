@@ -26,6 +26,15 @@ pub trait Table {
 
     /// Note that the content is saved, so that later changes are counted from here.
     fn settle(&mut self);
+
+    /// Begin to record changes, so that they can be undone. Do not save or settle before they end.
+    fn savepoint(&mut self);
+
+    /// Keep the changes since the savepoint, and end it.
+    fn release(&mut self);
+
+    /// Undo the changes since the savepoint, and end it.
+    fn roll_back(&mut self);
 }
 
 /// Return a layer of a stage. It is empty if the whole state is asked for, and the stage has none.

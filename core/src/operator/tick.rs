@@ -57,6 +57,8 @@ pub(super) struct Tick {
     queued: bool,
     /// The events of each port, oldest first. With `latest`, the newest one of each port.
     waiting: Vec<VecDeque<Item>>,
+    /// Those that `isolate` has put aside.
+    aside: Option<Vec<VecDeque<Item>>>,
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
@@ -117,6 +119,7 @@ impl Tick {
             by: Keys::compile(&by)?,
             queued,
             waiting: vec![VecDeque::new(); capacity.len()],
+            aside: None,
             capacity,
         })
     }
@@ -298,6 +301,15 @@ impl Operator for Tick {
             }
         }
         Some(pending)
+    }
+
+    fn isolate(&mut self, on: bool) {
+        if on {
+            let empty = vec![VecDeque::new(); self.capacity.len()];
+            self.aside = Some(std::mem::replace(&mut self.waiting, empty));
+        } else if let Some(waiting) = self.aside.take() {
+            self.waiting = waiting;
+        }
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {

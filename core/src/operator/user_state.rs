@@ -76,12 +76,15 @@ struct Settings {
 struct WithTime {
     clock: Clock,
     watermark: Watermark,
+    /// A copy of it, because saved bytes leave out when each source was heard.
+    at_savepoint: Watermark,
 }
 
 pub(super) fn with_time(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     Ok(Box::new(WithTime {
         clock: Clock::compile(&config::<Settings>(with)?.clock)?,
         watermark: Watermark::default(),
+        at_savepoint: Watermark::default(),
     }))
 }
 
@@ -165,6 +168,16 @@ impl Operator for WithTime {
         Ok(())
     }
 
+    fn savepoint(&mut self) -> Result<Vec<u8>, BuildError> {
+        self.at_savepoint.clone_from(&self.watermark);
+        Ok(Vec::new())
+    }
+
+    fn roll_back(&mut self, _own: &[u8]) -> Result<(), BuildError> {
+        self.watermark.clone_from(&self.at_savepoint);
+        Ok(())
+    }
+
     fn adopt(&mut self, from: Tag, to: Tag) {
         self.watermark.adopt(from, to);
     }
@@ -223,7 +236,7 @@ impl KeyResults {
             }
             (Kind::FORGOTTEN, _) => self.latest.remove(&key),
             (Kind::FAILED, Value::Str(why)) => out.fail(&**why),
-            (Kind::TIMER_FAILED, Value::Str(why)) => out.fail_result(&**why),
+            (Kind::TIMER_FAILED, Value::Str(why)) => out.fail_result(&**why, (key, *time)),
             _ => return None,
         }
         Some(())

@@ -473,6 +473,17 @@ impl Operator for Runner {
         gauges
     }
 
+    fn savepoint(&mut self) -> Result<Vec<u8>, BuildError> {
+        save(&(self.woken, self.save()?))
+    }
+
+    fn roll_back(&mut self, own: &[u8]) -> Result<(), BuildError> {
+        let (woken, state): (_, &[u8]) =
+            postcard::from_bytes(own).map_err(|error| BuildError(error.to_string()))?;
+        self.woken = woken;
+        self.load(state)
+    }
+
     fn save(&self) -> Result<Vec<u8>, BuildError> {
         let waiting = (self.layout(), &self.unsent, &self.dead);
         save(&(

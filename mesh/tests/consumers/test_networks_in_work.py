@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
-import pytest
 from meshfold.core import Graph
 from meshfold.core.actors import Actor, In, Network, Out, Tick, template
-from meshfold.core.errors import WiringError
 from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold.testing import SimulatedMesh
 from simulated_work import NUMBERS, RESULTS, Plant, singleton
@@ -27,10 +24,10 @@ class Total(Actor):
         tick.done(out=tick.state.total)
 
 
-def build(graph: Graph, run: Any = "inline") -> None:
+def build(graph: Graph) -> None:
     net = Network(graph, "line")
     net.add("double", template("multiply", b=2), types={"a": int})
-    net.add("total", Total, run=run)
+    net.add("total", Total)
     net.connect("double.out", "total.in")
     net.start()
     graph.connect(NUMBERS, net.route("double.a"))
@@ -40,11 +37,6 @@ def build(graph: Graph, run: Any = "inline") -> None:
 def test_the_ports_are_neither_inputs_nor_outputs_of_the_work() -> None:
     wiring = OperatorWiring.of("totals", build, None)
     assert (wiring.inputs, wiring.outputs) == ((NUMBERS,), (RESULTS,))
-
-
-def test_an_actor_in_a_thread_is_refused() -> None:
-    with pytest.raises(WiringError, match="total runs in a thread"):
-        OperatorWiring.of("totals", lambda graph: build(graph, "thread"), None)
 
 
 async def test_the_state_of_an_actor_fails_over(simulated_mesh: SimulatedMesh) -> None:

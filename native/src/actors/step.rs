@@ -411,6 +411,7 @@ impl StepBase {
                 "resume" => inbox.stopped = false,
                 "confirm" => inbox.confirm(number),
                 "repeated" => inbox.mark_repeated(),
+                "failing" => return Ok(inbox.failing() as u64),
                 "redrive" | "discard" => return Ok(inbox.redrive(order == "discard") as u64),
                 _ => return Err(PyValueError::new_err("unknown order")),
             }

@@ -135,7 +135,7 @@ class QueueFull(CoreError):
 
 
 class Rejected(CoreError):
-    """A handler raises this for an event that no further attempt can mend. The event becomes a dead letter at once."""
+    """A function raises this for an event that no further attempt can fix. The event becomes a dead letter at once."""
 
     code = "core.rejected"
 

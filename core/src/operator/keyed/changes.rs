@@ -50,7 +50,7 @@ struct Layer<Row> {
     evicted: u64,
 }
 
-impl<S> Keyed<S> {
+impl<S: Clone> Keyed<S> {
     /// Return the places of the entries that have had an item, newest first.
     fn touched(&self) -> impl Iterator<Item = usize> {
         let older = |place: &usize| self.entries.get(*place).map(|entry| entry.older);
@@ -106,7 +106,7 @@ impl<S> Keyed<S> {
     }
 }
 
-impl<S: Serialize + DeserializeOwned> Table for Keyed<S> {
+impl<S: Clone + Serialize + DeserializeOwned> Table for Keyed<S> {
     fn save(&self, extent: Extent) -> Result<Vec<u8>, BuildError> {
         let mut layer = Layer {
             is_whole: extent == Extent::Whole || !self.changes.are_known,
@@ -167,6 +167,18 @@ impl<S: Serialize + DeserializeOwned> Table for Keyed<S> {
         self.lost.settled = self.lost.count;
         self.lost.returned.clear();
     }
+
+    fn savepoint(&mut self) {
+        self.open_savepoint();
+    }
+
+    fn release(&mut self) {
+        self.close_savepoint();
+    }
+
+    fn roll_back(&mut self) {
+        self.roll_back_with(|_, _| {});
+    }
 }
 
 #[cfg(test)]
@@ -220,6 +232,44 @@ mod tests {
                         (0..12).map(|n| table.has_lost(&key(n))).collect()
                     };
                     assert_eq!(lost(&loaded), lost(&table), "seed {seed}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_rollback_gives_the_same_table_as_if_the_changes_had_not_happened() {
+        for seed in 0..300 {
+            let mut random = mix(seed + 1);
+            let mut table = Keyed::<u64>::new(if seed % 2 == 0 { 5 } else { 100 });
+            let mut control = table.clone();
+            for round in 0..40 {
+                random = mix(random);
+                let is_kept = random.is_multiple_of(2);
+                table.savepoint();
+                control.savepoint();
+                for _ in 0..(random >> 8) % 12 {
+                    random = mix(random);
+                    change(&mut table, random);
+                    if is_kept {
+                        change(&mut control, random);
+                    }
+                }
+                if !is_kept {
+                    table.roll_back();
+                }
+                table.release();
+                control.release();
+                for extent in [Extent::Whole, Extent::Changes] {
+                    assert_eq!(table.save(extent), control.save(extent), "seed {seed}");
+                }
+                for key in (0..12).map(key) {
+                    let found = |table: &Keyed<u64>| table.get(&key).map(|entry| entry.state);
+                    assert_eq!(found(&table), found(&control), "seed {seed}");
+                }
+                if round % 5 == 4 {
+                    table.settle();
+                    control.settle();
                 }
             }
         }

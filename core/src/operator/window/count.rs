@@ -32,7 +32,7 @@ struct Settings {
     keys_max: usize,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Partition {
     first: u64,
     seen: i64,

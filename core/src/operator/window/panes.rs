@@ -17,7 +17,7 @@ use crate::event::Tag;
 use crate::operator::ahead::Fits;
 use crate::operator::chunk::{Chunk, Ran};
 use crate::operator::fold::Numbers;
-use crate::operator::keyed::{Key, Keyed};
+use crate::operator::keyed::{Key, Keyed, Undone};
 use crate::operator::watermark::{Beat, Clock, Watermark};
 use crate::operator::{BuildError, Item, Operator, Out, Table, Upstream, load, save};
 use crate::registry::DropReason;
@@ -114,7 +114,7 @@ impl<P: Default> Default for Dated<P> {
     }
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct State {
     watermark: Watermark,
     late: u64,
@@ -137,6 +137,8 @@ pub(super) struct Windowed<P: Panes> {
     clock: Clock,
     items_max: usize,
     state: State,
+    /// A copy of it, because saved bytes leave out when each source was heard.
+    at_savepoint: State,
     keys: Keyed<Dated<P>>,
     /// Keys by the watermark at which something may be due. So an event needs to check only its own key and those that
     /// are due.
@@ -161,6 +163,7 @@ impl<P: Panes> Windowed<P> {
             clock,
             items_max: limits.items.max(1),
             state: State::default(),
+            at_savepoint: State::default(),
             keys: Keyed::new(limits.keys),
             due: BTreeSet::new(),
             items: 0,
@@ -237,7 +240,7 @@ impl<P: Panes> Windowed<P> {
 
     /// Emit the result of a window. Its time is the window's end, and its logical time the revision. `mark` has the
     /// taints for items that were lost.
-    fn emit(&self, pane: Pane, mark: u64, now: i64, out: &mut Out) {
+    fn emit(&self, key: &Key, pane: Pane, mark: u64, now: i64, out: &mut Out) {
         match pane.summary.result(&self.content) {
             Ok(mut item) => {
                 item.time = pane.end;
@@ -246,7 +249,7 @@ impl<P: Panes> Windowed<P> {
                 item.mark(mark);
                 out.emit(self.with_bounds(item, pane.bounds));
             }
-            Err(fault) => out.fail_result(fault),
+            Err(fault) => out.fail_result(fault, (key.clone(), pane.end)),
         }
     }
 
@@ -285,7 +288,7 @@ impl<P: Panes> Windowed<P> {
         self.due.remove(&(entry.state.due, gone.clone()));
         let mut mark = entry.mark;
         while let Some(pane) = entry.state.panes.fire(&self.shape, &self.content, i64::MAX) {
-            self.emit(pane, std::mem::take(&mut mark), now, out);
+            self.emit(&gone, pane, std::mem::take(&mut mark), now, out);
         }
     }
 
@@ -328,7 +331,7 @@ impl<P: Panes> Windowed<P> {
             self.items -= entry.state.panes.forget(&self.shape, closed);
             let next = entry.state.panes.next(&self.shape, self.clock.grace);
             if let Some((pane, mark)) = fired {
-                self.emit(pane, mark, now, out);
+                self.emit(&key, pane, mark, now, out);
             }
             if next.is_none() {
                 self.keys.remove(&key);
@@ -430,6 +433,29 @@ impl<P: Panes> Operator for Windowed<P> {
         for key in known {
             self.schedule(key);
         }
+        Ok(())
+    }
+
+    fn savepoint(&mut self) -> Result<Vec<u8>, BuildError> {
+        self.tables().into_iter().for_each(Table::savepoint);
+        self.at_savepoint.clone_from(&self.state);
+        Ok(Vec::new())
+    }
+
+    fn roll_back(&mut self, _own: &[u8]) -> Result<(), BuildError> {
+        self.keys.roll_back_with(|undone, entry| {
+            let (items, due) = (entry.state.panes.items(), entry.state.due);
+            if undone == Undone::Leaves {
+                self.items -= items;
+                self.due.remove(&(due, entry.key.clone()));
+            } else {
+                self.items += items;
+                self.due
+                    .extend((due != nothing()).then(|| (due, entry.key.clone())));
+            }
+        });
+        self.passes_at = self.passes_at.map(|_| i64::MIN);
+        self.state.clone_from(&self.at_savepoint);
         Ok(())
     }
 

@@ -15,7 +15,16 @@ if TYPE_CHECKING:
     from meshfold.core.kernel.kernel import Kernel
     from meshfold.core.model.problems import Problems
 
-__all__ = ("REPORT", "NetworkEvent", "Reports", "clear_stop", "reason_of", "report_stop")
+__all__ = (
+    "REPORT",
+    "NetworkEvent",
+    "Reports",
+    "clear_retry",
+    "clear_stop",
+    "reason_of",
+    "report_retry",
+    "report_stop",
+)
 
 #: How many reports wait for a reader of `Network.events`.
 _REPORTS_MAX: Final = 1024
@@ -27,6 +36,7 @@ _FULL_EVERY_S: Final = 10.0
 _LOOK_S: Final = 0.25
 #: The subject of the problem of an actor that has stopped.
 _STOPPED: Final = "stopped by a failure"
+_RETRYING: Final = "retrying"
 
 
 class NetworkEvent(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,6 +96,19 @@ def report_stop(problems: Problems, reason: str) -> None:
 def clear_stop(problems: Problems) -> None:
     """Note among the problems of an actor that it goes on."""
     problems.clear(_STOPPED)
+
+
+def report_retry(problems: Problems, failure: NetworkEvent) -> None:
+    """Note among the problems of an actor that it waits to repeat a tick."""
+    what = f"the event {failure.inputs[-1]}" if failure.inputs else "a tick"
+    problems.report(
+        _RETRYING, f"it has failed for {what} (attempt {failure.attempt}), and tries again: {failure.error}"
+    )
+
+
+def clear_retry(problems: Problems) -> None:
+    """Note among the problems of an actor that no tick waits to be repeated."""
+    problems.clear(_RETRYING)
 
 
 class Reports:

@@ -13,7 +13,7 @@ from meshfold.core.actors.state import POOL_ITEMS, POOLS_MAX, Memory, Pool, copy
 from meshfold.core.actors.streams.reader import TIMEOUT_S, ByteStream
 from meshfold.core.actors.streams.writer import StreamWriter
 from meshfold.core.durations import Duration, positive_ns, to_seconds
-from meshfold.core.errors import WiringError, WouldBlock
+from meshfold.core.errors import Rejected, WiringError, WouldBlock
 
 if TYPE_CHECKING:
     from meshfold.core.actors.effects import Effects
@@ -36,11 +36,13 @@ class Ending:
     :param failure: why it failed
     :param late: an exception after `done`. The result stands
     :param timer: ns until `on_timer`. Negative: never. None: as before
+    :param is_rejected: whether the failure is a `Rejected`
     """
 
     failure: str | None = None
     late: str | None = None
     timer: int | None = None
+    is_rejected: bool = False
 
 
 class Tick(TickBase, Generic[S]):
@@ -249,6 +251,7 @@ class Tick(TickBase, Generic[S]):
             ending.late = reason_of(error)
         elif error is not None:
             ending.failure = reason_of(error)
+            ending.is_rejected = isinstance(error, Rejected)
         self._over = True
         if ending.failure is None and self._step.stored and self._memory is not None:
             try:

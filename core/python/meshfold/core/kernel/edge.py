@@ -19,7 +19,7 @@ __all__ = ("Edge", "EdgeNote", "Subscription", "building", "counters_of", "sum_c
 class EdgeNote:
     """Data that a feature stores with an edge or operator (`set_note`) until the edge is removed."""
 
-    __slots__ = ()
+    __slots__: tuple[str, ...] = ()
 
     def close(self) -> None:
         """Release resources. Called before the graph is closed. Idempotent."""

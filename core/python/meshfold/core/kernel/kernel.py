@@ -39,6 +39,7 @@ from meshfold.core.durations import Instant
 from meshfold.core.errors import WouldBlock
 from meshfold.core.kernel.alarm import advance_if_alive, start_alarm
 from meshfold.core.kernel.columns import COLUMN_EVENTS_MAX, check_columnar
+from meshfold.core.kernel.consumer_hooks import ConsumerHooks
 from meshfold.core.kernel.dispatcher import Dispatcher, in_loop
 from meshfold.core.kernel.edge import EdgeNote, Subscription
 from meshfold.core.kernel.queue_note import EdgeQueueNote
@@ -58,7 +59,7 @@ if TYPE_CHECKING:
     from meshfold.core.model.envelope import Envelope
     from meshfold.core.ports import Clock
 
-__all__ = ("Kernel", "SeqRange")
+__all__ = ("Kernel", "SeqRange", "hooks_of", "set_hooks")
 
 T = TypeVar("T")
 
@@ -82,6 +83,7 @@ class Kernel(GraphBase, Closing):
     name: str
     #: Where the application reports what is wrong with it. `meshfold status` shows that for the graph of a node.
     problems: Problems
+    _consumer_hooks: ConsumerHooks | None = None
 
     def __new__(
         cls,
@@ -361,6 +363,16 @@ class Kernel(GraphBase, Closing):
             if isinstance(note, EdgeNote):
                 note.close()
         super().close()
+
+
+def hooks_of(graph: Kernel) -> ConsumerHooks | None:
+    """Return the hooks of the consumer that runs a graph, if one does."""
+    return graph._consumer_hooks  # pyright: ignore[reportPrivateUsage] # it is no part of a graph's interface
+
+
+def set_hooks(graph: Kernel, hooks: ConsumerHooks) -> None:
+    """Make a graph that of a consumer."""
+    graph._consumer_hooks = hooks  # pyright: ignore[reportPrivateUsage] # as above
 
 
 def _producer(name: str | None, seed: int | None) -> bytes:

@@ -187,14 +187,17 @@ class Escalation:
         #: the times of the latest restarts in ns, by the position of their policy
         self._restarts: dict[int, deque[int]] = {}
 
-    def choose(self, attempt: int, dead: int, now: int) -> tuple[Policy, float]:
+    def choose(self, attempt: int, dead: int, now: int, *, is_rejected: bool = False) -> tuple[Policy, float]:
         """Return the first policy that is not used up, and the seconds until the next attempt.
 
         :param dead: how many dead letters the actor has
         :param now: the steady time in ns
+        :param is_rejected: the tick has raised `Rejected`, so it is not repeated
         """
         for position, policy in enumerate(self.policies):
             match policy:
+                case Retry() | Restart() if is_rejected:
+                    pass
                 case Retry() if attempt <= policy.times:
                     return policy, policy.pause(attempt)
                 case Restart() if attempt <= policy.times and self._may_restart(position, policy, now):

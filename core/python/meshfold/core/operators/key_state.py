@@ -6,6 +6,7 @@ Invariants
 - Timers fire in the order of their times, then of their keys, and before any value that is later than the watermark.
 - A call works on a copy of its key's value. If it raises, it has changed no value and no timer, and emits nothing.
 - A timer that has failed stays, and is tried again. The later timers of its key wait for it; other keys and values do not.
+  After a savepoint it is removed instead, because the consumer repeats the whole step.
 - A key with a timer does not expire.
 """
 
@@ -130,6 +131,7 @@ class Process(Fold):
         self._heap: list[tuple[int, tuple[str, ...]]] = []
         #: for a key and a timer that has failed: the watermark of the next try. A restart tries at once
         self._retries: dict[str | None, tuple[int, int]] = {}
+        self._raised: dict[str, BaseException | None] = {}
 
     def fresh(self) -> Self:
         """Return the same functions without states."""
@@ -140,6 +142,19 @@ class Process(Fold):
         super().load(data)
         self._retries.clear()
         self._schedule_all()
+
+    def savepoint(self, raised: dict[str, BaseException | None]) -> None:
+        """See `Fold.savepoint`."""
+        super().savepoint(raised)
+        self._raised = raised
+
+    def roll_back(self) -> None:
+        """See `Fold.roll_back`."""
+        changed = self._undo or {}
+        super().roll_back()
+        for key in changed:
+            self._due.pop(key, None)
+            self._schedule(key)
 
     def __call__(
         self, key: str | None, value: Any, time: int | None, watermark: int | None
@@ -166,7 +181,7 @@ class Process(Fold):
         try:
             results = _results(self._step, state, value)
         except Exception as error:  # noqa: BLE001 - counted as a failure; the other keys go on
-            rows.append(_failure(_FAILED, error))
+            rows.append((_FAILED, key, time, self._reason(error)))
         else:
             rows.append((_TAKEN, key, time, None))
             self._keep(key, state, max(latest, time), results, rows)
@@ -179,12 +194,23 @@ class Process(Fold):
             # An earlier version of the program may have set the timer.
             results = [] if self._on_timer is None else _results(self._on_timer, state)
         except Exception as error:  # noqa: BLE001 - counted as a failure; the other keys go on
-            rows.append(_failure(_TIMER_FAILED, error, f" (in the timer of key {key!r} for time {time})"))
-            self._retries[key] = time, watermark + max(watermark - time, _PAUSE_MIN_NS)
+            why = self._reason(error)
+            if self._undo is None:
+                why += f" (in the timer of key {key!r} for time {time})"
+                self._retries[key] = time, watermark + max(watermark - time, _PAUSE_MIN_NS)
+            else:
+                self._set(key, (kept, latest, others))
+            rows.append((_TIMER_FAILED, key, time, why))
             self._schedule(key)
         else:
             self._retries.pop(key, None)
             self._keep(key, state, latest, results, rows)
+
+    def _reason(self, error: Exception) -> str:
+        why = f"{type(error).__name__}: {error}".encode(errors="replace").decode()
+        if self._undo is not None:
+            self._raised.setdefault(why, error)
+        return why
 
     def _keep(
         self, key: str | None, state: KeyState[Any], latest: int, results: list[Any], rows: list[_Row]
@@ -245,7 +271,8 @@ class Process(Fold):
         for time, key in sorted(timers, key=lambda timer: (timer[0], timer[1] or "")):
             if key in self._states and time in self._states[key][2]:
                 self._fire(key, time, time, rows)
-        self._states = {key: (kept, latest, ()) for key, (kept, latest, _) in self._states.items()}
+        for key, (kept, latest, _) in self._states.items():
+            self._set(key, (kept, latest, ()))
         self._changed = None
         self._retries.clear()
         self._schedule_all()
@@ -261,8 +288,3 @@ def _results(function: Callable[..., Any], state: KeyState[Any], *arguments: Any
     if isinstance(results, str | bytes | dict):
         raise TypeError(f"yield the results, or return a list of them, not a {type(results).__name__}")
     return list(results)
-
-
-def _failure(kind: int, error: Exception, where: str = "") -> _Row:
-    why = f"{type(error).__name__}: {error}{where}"
-    return kind, None, 0, why.encode(errors="replace").decode()

@@ -25,6 +25,7 @@ T = TypeVar("T")
 #: What the end of a pipeline returns: an `Operator` in a graph, and a `Consumer` on a node.
 End = typing_extensions.TypeVar("End", default=Any)
 
+_ABSENT: Final = object()
 _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes))
 
 
@@ -147,6 +148,8 @@ class Fold(ABC):
         self._states: dict[str | None, Any] = {}
         #: the keys whose state was set or removed since `settle`. None if that may be any
         self._changed: dict[str | None, None] | None = None
+        #: since the savepoint, if there is one: the earlier state of each key that has changed
+        self._undo: dict[str | None, Any] | None = None
         self.__qualname__ = getattr(step, "__qualname__", type(step).__name__)
 
     def fresh(self) -> Self:
@@ -158,14 +161,38 @@ class Fold(ABC):
         """Take what the stage before it gives: the key and the value, and what else the subclass needs."""
 
     def _set(self, key: str | None, state: Any) -> None:
+        if self._undo is not None and key not in self._undo:
+            self._undo[key] = self._states.get(key, _ABSENT)
         self._states[key] = state
         if self._changed is not None:
             self._changed[key] = None
 
     def _remove(self, key: str | None) -> None:
-        self._states.pop(key, None)
+        before = self._states.pop(key, _ABSENT)
+        if self._undo is not None:
+            self._undo.setdefault(key, before)
         if self._changed is not None:
             self._changed[key] = None
+
+    def savepoint(self, raised: dict[str, BaseException | None]) -> None:
+        """Begin to record changes, so that `roll_back` can undo them.
+
+        :param raised: gets the exceptions that it catches meanwhile, by their messages
+        """
+        self._undo = {}
+
+    def release(self) -> None:
+        """Keep the changes since the savepoint."""
+        self._undo = None
+
+    def roll_back(self) -> None:
+        """Undo the changes since the savepoint."""
+        for key, state in (self._undo or {}).items():
+            if state is _ABSENT:
+                self._states.pop(key, None)
+            else:
+                self._states[key] = state
+        self._undo = None
 
     def settle(self) -> None:
         """Note that the state is saved. Its next layer of changes begins here."""

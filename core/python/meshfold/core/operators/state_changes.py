@@ -10,6 +10,7 @@ Invariants
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -61,16 +62,18 @@ class StateChanges:
             self._settle(info.id, name, [])
         return True
 
-    def capture(self, *, whole: bool) -> dict[str, bytes | Increment]:
+    def capture(self, *, whole: bool, meanwhile: Callable[[], object] = int) -> dict[str, bytes | Increment]:
         """Return the state of each operator that has one, or what to append to it. Raises as `capture_state`.
 
         :param whole: return no increments
+        :param meanwhile: called at that moment, for each operator, while no actor can complete a tick
         """
         graph = self._graph
         continued = {} if whole else self._saved
         self._saved = {}
 
         def functions(number: int) -> list[bytes]:
+            meanwhile()
             return [fold.save(whole=number not in continued) for fold in folds_of(graph, number)]
 
         rows = checkpoint_rows(graph, functions, set(continued))
@@ -85,7 +88,7 @@ class StateChanges:
                 self._settle(number, name, parts)
             else:
                 # An operator with the same name was closed, and this one has taken its place.
-                return self.capture(whole=True)
+                return self.capture(whole=True, meanwhile=meanwhile)
         return states
 
     def _settle(self, number: int, name: str, last: list[bytes]) -> None:

@@ -89,7 +89,7 @@ class ConsumerRegistry:
 def _row(runner: TaskRunner) -> TaskRow:
     task = runner.definition
     return TaskRow(
-        route=(task.inputs[0] if runner.checkpoints.is_local else task.name.journal).text,
+        route=(task.inputs[0] if task.inputs and runner.checkpoints.is_local else task.name.journal).text,
         work=task.name.work,
         task=task.name.task,
         counters={what: runner.counters.get(what, 0) for what in COUNTERS},

@@ -61,7 +61,7 @@ class TaskConsumer(Supervised, Consumer):
         self._inputs = _each_once((task.inputs for task in tasks), but=inboxes)
         self._outputs = _each_once((task.outputs for task in tasks), but=inboxes)
         self._require_grants()
-        host.durable.require_folder(self._inputs[0])
+        host.durable.require_folder((*self._inputs, *self._outputs, tasks[0].name.journal)[0])
         super().__init__(scope, f"the consumer {self.name}")
         self._outboxes = Outputs(
             host.me.graph, host.durable, self._scope, self.name, self._outputs, send_early=options.failover

@@ -99,6 +99,12 @@ class TaskServer:
                 if asked.action == "discard":
                     dead.remove(letters)
                 else:
+                    if letters and not any(letter.packed for letter in letters):
+                        raise WiringError(
+                            f"these dead letters of {asked.work} have no event that could be delivered again",
+                            fix="rewind the consumer to compute a skipped result again, and discard its letter",
+                            item=asked.work,
+                        )
                     letters = [letter for letter in letters if _can_be_taken(runner, letter)]
                     dead.redrive(letters)
                 count = len(letters)

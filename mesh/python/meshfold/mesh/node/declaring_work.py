@@ -61,7 +61,8 @@ class DeclaresWork(Everyday):
         most once. Of several replicas, one at a time runs it.
 
         :param name: `a-z 0-9 . _ / -`, about 40 characters at most. A consumer with a new name has no offset and no state
-        :param retry: how often an event is retried if a function raises, before it becomes a dead letter. None: `Retry(3)`
+        :param retry: how often a function, a window, a timer or an actor without its own policy is retried if it raises, before
+            there is a dead letter. A failed attempt leaves no trace in state or outputs. None: `Retry(3)`
         :param since: where it begins without a checkpoint: at the `first` (default) or `last` stored event, at the first one with
             at least this sequence number, or at what was stored from this time on
         :param failover: run it on one of the nodes that declare this name, with checkpoints at the broker. Otherwise it runs on
@@ -77,8 +78,8 @@ class DeclaresWork(Everyday):
             stores up to four times as much
         :param reset_state: drop the saved state of operators that this version has changed. Otherwise the consumer fails, and names them
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs, or with failover `runs` the name
-        :raises WiringError: if an option is invalid, the name is in use on this node, or the function reads no durable route or
-            installs a queue; without failover, also if the node's folder is temporary
+        :raises WiringError: if an option is invalid, the name is in use on this node, or the function has neither a durable
+            input nor an actor, or installs a queue outside of a network; without failover, also if the node's folder is temporary
         :raises ConfigError: for a lease out of range
         """
         from meshfold.mesh.consumers.options import ConsumerOptions

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import math
 import re
@@ -261,6 +262,9 @@ class _KeyedFilter(Fold):
         return type(self)(self._step, None)
 
     def __call__(self, pair: tuple[str | None, Any]) -> bool:
+        if self._undo is not None and pair[0] not in self._undo and pair[0] in self._states:
+            # The step may change the state in place.
+            self._undo[pair[0]] = copy.copy(self._states[pair[0]])
         state = self._step(self._states.get(pair[0]), pair[1])
         if state is not None:
             self._set(pair[0], state)

@@ -105,9 +105,8 @@ class _ChildStep(Step):
             results = self.results.last
         self.memory = memory or self.memory
         self.changed_problems.send(self.pipe)
-        self.pipe.send(
-            ("ended", ending.failure, ending.late, ending.timer, results, memory and memory.save(self.name))
-        )
+        fields = ending.failure, ending.late, ending.timer, ending.is_rejected
+        self.pipe.send(("ended", *fields, results, memory and memory.save(self.name)))
         return ending.failure is None
 
 

@@ -124,7 +124,6 @@ class InstalledActor(Background):
         """Stop an actor that has started early, and is not installed."""
         if self.step is not None:
             self.step.number = _NO_OPERATOR
-        self._problems.close()
         self.close()
 
     def _continue_with(self, memory: Memory | None) -> None:
@@ -366,10 +365,21 @@ class InstalledActor(Background):
         detach(self._host.graph, self.number)
 
     def close(self) -> None:
-        """End the worker now."""
+        """End the worker now, and clear the problems of the actor."""
+        self._problems.close()
         if self.worker is not None:
             self.worker.halt()
             self.worker.join(time.monotonic())
+
+    @property
+    def network(self) -> str:
+        """The name of its network."""
+        return self._host.network
+
+    @property
+    def is_template(self) -> bool:
+        """Whether it is a native template that applies its policy by itself."""
+        return self._supervisor is not None
 
 
 def installed_actors(graph: Kernel) -> list[InstalledActor]:

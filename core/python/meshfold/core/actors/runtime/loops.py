@@ -102,7 +102,11 @@ class LoopWorker(Worker):
         if self._given_up:
             return
         overdue = limit.expired() or (end is not None and asyncio.get_running_loop().time() > end)
-        if self._supervisor.fail(tick, self._overdue()) if overdue else self._supervisor.settle(tick, ending):
+        if (
+            self._supervisor.fail(tick, self._overdue())
+            if overdue
+            else self._supervisor.settle(tick, ending, error)
+        ):
             await self._aend_life()
 
     async def _abegin_life(self) -> None:

@@ -111,7 +111,7 @@ class _Child:
                 kind, *rest = self._ahead or self._pipe.recv()
                 self._ahead = None
                 if kind == "ended":
-                    return self._take(tick, Ending(*rest[:3]), *rest[3:])
+                    return self._take(tick, Ending(*rest[:4]), *rest[4:])
                 if kind == "problems":
                     self._change_problems(*rest)
                 else:
@@ -259,7 +259,7 @@ class ProcessWorker(ThreadWorker):
             while rest and failure is None:
                 failure = self._settle_ended(child, rest)
         except Exception as error:  # noqa: BLE001 - whatever went wrong, the process is replaced
-            failure = reason_of(error)
+            failure = Ending(reason_of(error))
             lost = True
             if seat in self._children:
                 self._children[seat].kill()
@@ -267,16 +267,16 @@ class ProcessWorker(ThreadWorker):
         if lost and self._joined.is_set():
             self._report_abandoned(rest[0])
         elif failure is not None:
-            lost |= self._supervisor.fail(rest.pop(0), failure)
+            lost |= self._supervisor.settle(rest.pop(0), failure)
         for tick in rest:
             self._step.reject(tick, "return")
         if lost:
             self._dismiss(seat)
 
-    def _settle_ended(self, child: _Child, rest: list[Tick[Any]]) -> str | None:
+    def _settle_ended(self, child: _Child, rest: list[Tick[Any]]) -> Ending | None:
         """Wait for the first tick, and settle it together with those behind it that have ended, too.
 
-        Settled ticks are removed from `rest`. If the next one has failed, return the reason.
+        Settled ticks are removed from `rest`. If the next one has failed, return its ending.
         """
         count = 0
         done = Ending()
@@ -292,7 +292,8 @@ class ProcessWorker(ThreadWorker):
         if ending.failure is None:
             self._supervisor.settle(rest[0], ending)
             del rest[0]
-        return ending.failure
+            return None
+        return ending
 
 
 def _pickled(actor: Actor, name: str) -> bytes:

@@ -6,6 +6,7 @@
 4. Workers and timers run, and waiting events are delivered.
 
 A network that does not run yet starts its actors after step 3. If an actor cannot start, the change is made again in reverse.
+In the graph of a consumer it stops after step 3, until the consumer has restored the states.
 """
 
 from __future__ import annotations
@@ -35,11 +36,13 @@ from meshfold.core.actors.runtime.backlog import Backlog
 from meshfold.core.actors.runtime.crossings import crossings
 from meshfold.core.actors.runtime.initial import InitialProgress
 from meshfold.core.actors.runtime.installed import Host, InstalledActor, Saved
+from meshfold.core.actors.runtime.saved_connection import saved_connection
 from meshfold.core.actors.runtime.spool import Spool
 from meshfold.core.actors.runtime.store import Store
 from meshfold.core.actors.runtime.stream_ports import StreamPorts
 from meshfold.core.actors.runtime.worker import WorkerThread
 from meshfold.core.errors import WiringError
+from meshfold.core.kernel.kernel import hooks_of
 from meshfold.core.model.policy import FlowPolicy
 
 if TYPE_CHECKING:
@@ -78,6 +81,7 @@ class Runtime:
         bell = threading.Event()
         self._graph = graph
         self._placement = placement
+        self._hooks = hooks_of(graph)
         self.reports = Reports(graph, name, ticks=report_ticks)
         self._host = Host(
             graph, name, self.reports, None if keyspace is None else bell.set, StreamPorts(graph, name)
@@ -174,7 +178,15 @@ class Runtime:
                 self.reports.add(NetworkEvent(kind="started"))
                 if self.store is not None:
                     self.store.start()
-            self._open(topology, new)
+            if self._hooks is None:
+                self._open(topology, new)
+            else:
+                self._hooks.starts.append(functools.partial(self._start_restored, topology, new))
+                self._hooks.interrupts.append(self._host.streams.cut)
+
+    def _start_restored(self, topology: Topology, new: list[InstalledActor]) -> None:
+        self._start(actor.name for actor in new)
+        self._open(topology, new)
 
     def _load(self, members: dict[str, Member]) -> set[str]:
         """Read the actors that an earlier process has stored. Return those that may have sent their results already."""
@@ -219,6 +231,12 @@ class Runtime:
         }
 
     def _check(self, topology: Topology, members: dict[str, Member]) -> None:
+        if self._hooks is not None and (self._recovered or self.store is not None):
+            raise WiringError(
+                f"the checkpoints of {self._graph.name} hold the network {self._host.network}",
+                fix="give it no store=, and start it once, after all actors are added",
+                item=self._host.network,
+            )
         topology.schemas()
         for name, member in members.items():
             if name not in self.actors or self.actors[name].member is not member:
@@ -232,6 +250,7 @@ class Runtime:
             if (
                 link.durable
                 and self.store is None
+                and self._hooks is None
                 and actor_of(link.sink) in members
                 and actor_of(link.source) in members
             ):
@@ -308,7 +327,8 @@ class Runtime:
         between_turns(self._graph, exchange)
         if placement is not None and members:
             placement.restore(self._initial)
-        self._start(late)
+        if self._hooks is None:
+            self._start(late)
         if placement is not None:
             placement.open()
         return [self.actors[name] for name in new]
@@ -394,7 +414,11 @@ class Runtime:
         if link.durable and self.store is not None:
             self._edges[wire] = self.store.spool(source, sink)
             return
-        self._edges[wire] = self._graph.connect(source, sink, flow=_flow(link.flow, queued=link.queued))
+        flow = _flow(link.flow, queued=link.queued)
+        if link.queued and self._hooks is not None:
+            self._edges[wire] = saved_connection(self._graph, source, sink, flow)
+        else:
+            self._edges[wire] = self._graph.connect(source, sink, flow=flow)
 
     def _disconnect(self, wire: _Wire) -> None:
         edge = self._edges.pop(wire)
@@ -409,6 +433,9 @@ class Runtime:
         by_port: dict[str, list[bytes]] = {}
         for port, data in initial:
             by_port.setdefault(port, []).append(data)
+        if self._hooks is not None:
+            self._hooks.initial |= {topology.route(port): values for port, values in by_port.items()}
+            return
         had = dict.fromkeys(by_port, 0)
         for port, values in by_port.items():
             if store is not None:

@@ -8,12 +8,13 @@ from abc import ABC, abstractmethod
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
-from meshfold._native import StepBase, find_event, in_turn, wall_ns
+from meshfold._native import StepBase, fail_step, find_event, in_turn, wall_ns
 from meshfold.core.actors.names import unknown
 from meshfold.core.actors.ports import In, Out
 from meshfold.core.actors.report import NetworkEvent
-from meshfold.core.actors.tick import Tick
+from meshfold.core.actors.tick import Failed, Tick
 from meshfold.core.errors import QueueFull, WiringError, WouldBlock
+from meshfold.core.kernel.kernel import hooks_of
 from meshfold.core.model.ids import parse_event_id
 from meshfold.core.operators.layers import as_layer, layers_in
 from meshfold.core.operators.stage import Fold
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
     from meshfold.core.actors.actor import Actor
     from meshfold.core.actors.report import Reports
+    from meshfold.core.actors.state import Memory
     from meshfold.core.actors.streams.writer import StreamWriter
     from meshfold.core.graph import Graph
     from meshfold.core.kernel.kernel import Kernel
@@ -235,6 +237,10 @@ class LocalStep(Step):
         ending = tick.end(error)
         if ending is not None and (reason := ending.failure or ending.late):
             self.report_failure(tick, reason)
+            if ending.failure is not None and (hooks := hooks_of(self.graph)) is not None:
+                hooks.raised.setdefault(reason, error or Failed(reason))
+                event = tick.event(tick.ports[-1])
+                fail_step(self.graph, self.number, reason, (event.key, event.time))
         return ending is None or ending.failure is None
 
     def report_tick(self, tick: Tick[Any]) -> None:
@@ -278,9 +284,22 @@ class Checkpointed(Fold):
 
     def __init__(self, step: Step) -> None:
         self._of = step
+        self._at_savepoint: Memory | None = None
 
     def __call__(self) -> None:
         """It is in no stage, so the engine never calls it."""
+
+    def savepoint(self, raised: dict[str, BaseException | None]) -> None:
+        """An actor with a queue runs no tick of a step before that has ended."""
+        self._at_savepoint = None if self._of.queued else self._of.memory
+
+    def release(self) -> None:
+        self._at_savepoint = None
+
+    def roll_back(self) -> None:
+        if self._at_savepoint is not None:
+            self._of.memory = self._at_savepoint
+        self._at_savepoint = None
 
     def save(self, *, whole: bool = True) -> bytes:
         """Each layer has the whole state."""

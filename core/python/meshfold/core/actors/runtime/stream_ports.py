@@ -15,6 +15,7 @@ from meshfold.core.actors.names import actor_of
 from meshfold.core.actors.streams.frames import BEGIN, FRAMES, Frame
 from meshfold.core.actors.streams.receiver import Receiver
 from meshfold.core.errors import DecodeError, MeshfoldError
+from meshfold.core.kernel.kernel import hooks_of
 from meshfold.core.model.route import Route, route
 from meshfold.core.schema import Schema
 
@@ -96,13 +97,20 @@ class StreamPorts:
 
     def _install(self, port: str, frames: Route[bytes]) -> None:
         receiver = Receiver(frames.text, partial(self._tell, self.left(port)))
+        hooks = hooks_of(self._graph)
 
         def receive(event: Event[bytes]) -> None:
             # The operator below counts the failure.
             with contextlib.suppress(DecodeError):
                 receiver.put(Frame.decode(event.value))
 
-        first = self._graph.pipe(frames).filter(receiver.opens).map(_without_data)
+        def opens(data: bytes) -> bool:
+            is_first = receiver.opens(data)
+            if is_first and hooks is not None:
+                hooks.undo.append(partial(receiver.withdraw, data))
+            return is_first
+
+        first = self._graph.pipe(frames).filter(opens).map(_without_data)
         self._inputs[port] = (
             first.into(self.opened(port), name=f"{self._network}/{port}"),
             self._graph.observe(
@@ -110,6 +118,9 @@ class StreamPorts:
             ),
         )
         self.receivers[port] = receiver
+        if hooks is not None:
+            hooks.stream_routes |= {self.opened(port), self.left(port)}
+            hooks.stream_queues.add(self._inputs[port][1].number)
 
     def _tell(self, left: Route[str], stream: bytes) -> None:
         # A writer that does not hear it writes to its end, and the receiver ignores those frames.

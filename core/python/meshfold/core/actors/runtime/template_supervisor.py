@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from meshfold._native import now_ns, settle_template, waiting_in
+from meshfold._native import fail_step, is_busy, now_ns, settle_template, waiting_in
 from meshfold.core.actors.actor import Native
 from meshfold.core.actors.design.member import DEAD_LETTERS
 from meshfold.core.actors.ports import CAPACITY_EVENTS
-from meshfold.core.actors.report import NetworkEvent, Reports, report_stop
+from meshfold.core.actors.report import NetworkEvent, Reports, clear_retry, report_retry, report_stop
+from meshfold.core.kernel.consumer_hooks import ConsumerHooks, FailedTick
+from meshfold.core.kernel.kernel import hooks_of
 from meshfold.core.model.failure_policy import DeadLetter, Escalation, Policy, Restart, Retry, Skip, Stop
 from meshfold.core.operators.stage import Stage
 from msgspec.structs import replace
@@ -80,16 +83,40 @@ class TemplateSupervisor:
             self._reports.add(report)
         if why is None:
             return None
-        policy, pause = self._escalation.choose(attempt, dead, now_ns(self._graph))
+        hooks = hooks_of(self._graph)
+        policy, pause = self._escalation.choose(attempt, dead if hooks is None else 0, now_ns(self._graph))
         verdict, kind = _ACTIONS[type(policy)]
         self.stopped = verdict == "stop"
         if self.stopped:
             report_stop(self._problems, why)
-        settle_template(
-            self._graph, self.number, "skip" if policy == DeadLetter(0) else verdict, round(pause * 1e9), why
-        )
         report = replace(report, kind="failed", error=why)
+        if hooks is not None:
+            self._tell_consumer(hooks, policy, report, events)
+        is_kept_here = hooks is None and policy != DeadLetter(0)
+        settled = "skip" if verdict == "dead" and not is_kept_here else verdict
+        settle_template(self._graph, self.number, settled, round(pause * 1e9), why)
         self._reports.add(report)
         if kind is not None:
             self._reports.add(report := replace(report, kind=kind))
         return report if verdict == "dead" else None
+
+    def _tell_consumer(
+        self, hooks: ConsumerHooks, policy: Policy, failure: NetworkEvent, events: tuple[Event[Any], ...]
+    ) -> None:
+        if self._escalation.policies == [Skip()]:
+            hooks.raised[failure.error] = None
+            fail_step(
+                self._graph, self.number, failure.error, (events[-1].key, events[-1].time) if events else None
+            )
+        elif isinstance(policy, DeadLetter) and policy.capacity:
+            failed = FailedTick(self.number, events, failure.error, failure.attempt)
+            hooks.failed_ticks.append(failed)
+            hooks.undo.append(partial(hooks.failed_ticks.remove, failed))
+        elif isinstance(policy, Retry | Restart):
+            report_retry(self._problems, failure)
+            hooks.retrying[self.number] = partial(self._check_retry, hooks)
+
+    def _check_retry(self, hooks: ConsumerHooks) -> None:
+        if self.stopped or not is_busy(self._graph, self.number):
+            del hooks.retrying[self.number]
+            clear_retry(self._problems)

@@ -34,7 +34,7 @@ class Worker:
     def __init__(self, step: LocalStep, member: Member) -> None:
         self._step = step
         self._member = member
-        self._supervisor = Supervisor(step, member.policies)
+        self._supervisor = Supervisor(step, member)
         self._alive = False
         self._opened = False
         self._commits = not step.stored and not member.streams
@@ -108,7 +108,7 @@ class Worker:
     def _settle(self, leases: Leases, error: BaseException | None) -> bool:
         """Settle the tick that `_run_ticks` has stopped at. Return whether more ticks may wait."""
         tick = leases.take()
-        if tick is not None and self._supervisor.settle(tick, tick.end(error)):
+        if tick is not None and self._supervisor.settle(tick, tick.end(error), error):
             self._end_life()
         elif tick is None and error is not None and not leases.abandoned:
             # It comes from the turn that a commit has started.

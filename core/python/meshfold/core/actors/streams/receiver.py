@@ -70,6 +70,12 @@ class Receiver:
             buffer.announced = True
             return True
 
+    def withdraw(self, data: bytes) -> None:
+        """Undo `opens` for a frame whose tick was rolled back."""
+        with self._room:
+            if (buffer := self._buffers.get(Frame.decode(data).stream)) is not None:
+                buffer.announced = False
+
     def put(self, frame: Frame) -> None:
         """Take a frame. Waits while the window is full."""
         with self._room:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, TypeAlias
 
 from meshfold.core import Route
@@ -25,6 +26,7 @@ def pipeline_tasks(
 
     :raises WiringError: if `by` does not fit the inputs or the stages
     """
+    wiring = replace(wiring, retry=options.retry or wiring.retry)
     if options.partitions is not None:
         return [
             GraphDefinition(spec) for spec in partitioned_specs(options, wiring, _keys(options, wiring, by))

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import AsyncGenerator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec import structs
@@ -36,6 +37,30 @@ class _EndedRun(NamedTuple):
     was_slow: bool = False
     #: why the step after that checkpoint could not be committed
     error: str = ""
+
+
+async def _start(graph: TaskGraph, steps: StepRunner, scope: Scope) -> None:
+    def on_exception(source: str, error: BaseException) -> None:
+        scope.call_soon_threadsafe(
+            partial(scope.note_exception, f"{source} in {graph.spec.name.text}", error)
+        )
+
+    start = partial(graph.task.start, partial(scope.call_soon_threadsafe, steps.has_news.set), on_exception)
+    if graph.task.has_workers:
+        await asyncio.to_thread(start)
+    else:
+        start()
+
+
+@contextlib.asynccontextmanager
+async def _closing(graph: TaskGraph) -> AsyncGenerator[None]:
+    try:
+        yield
+    finally:
+        if graph.task.has_workers:
+            await asyncio.shield(asyncio.to_thread(graph.close))
+        else:
+            graph.close()
 
 
 class GraphDefinition(TaskDefinition):
@@ -80,12 +105,18 @@ class GraphDefinition(TaskDefinition):
         head = self._head(context, checkpoints)
         # Installing operators and restoring their state may take longer than a lease lasts.
         graph = await asyncio.to_thread(
-            TaskGraph, spec, head, checkpoints, context.me.clock.physical, context.counters_of
+            TaskGraph,
+            spec,
+            head,
+            checkpoints,
+            context.me.clock.physical,
+            context.counters_of,
+            context.records.problems,
         )
         seeking = None if head.position or spec.start is None else Seeking.of(spec.start)
         position = head.position_in(spec.inputs, 0 if spec.start is None else spec.start.since_ns)
         async with (
-            graph.graph,
+            _closing(graph),
             context.log.follow(spec.inputs, position, own=checkpoints.is_local) as follower,
             context.scope.child("run") as scope,
         ):
@@ -98,6 +129,7 @@ class GraphDefinition(TaskDefinition):
             steps = StepRunner(
                 context.scope, context.turns, graph, inputs, self._judge_trial(head, checkpoints)
             )
+            await _start(graph, steps, scope)
             error = ""
             try:
                 with context.records.recorder.including(graph.graph):

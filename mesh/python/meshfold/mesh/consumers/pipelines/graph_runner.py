@@ -106,7 +106,11 @@ class GraphRunner(TaskRunner):
         try:
             await self._send([*(self.task.store_lost() if has_lost_data else ()), *checkpoints.state.outputs])
             await first_of(
-                self._commit_all(), self._read_all(), self._pace.run(), checkpoints.maintain(self._commit_now)
+                self._commit_all(),
+                self._read_all(),
+                self._steps.run_actors(self._actors_changed),
+                self._pace.run(),
+                checkpoints.maintain(self._commit_now),
             )
         finally:
             self._ended = True
@@ -177,6 +181,9 @@ class GraphRunner(TaskRunner):
     def _commit_now(self) -> None:
         self._commit_in(0.0)
 
+    def _actors_changed(self) -> None:
+        self._commit_in(0.0 if self.state.is_full else self._pace.postpone())
+
     @property
     def _has_new_dead_letters(self) -> bool:
         """Whether commands would show a count that a crash takes back."""
@@ -213,8 +220,8 @@ class GraphRunner(TaskRunner):
             if steps.has_stopped or self._is_full() or (was_on_trial and self.state.head.trial is None):
                 self._commit_in(0.0)
             elif (piece is not None and piece.needs_checkpoint) or done_bytes != self.inputs.done_bytes:
-                self._commit_in(QUIET_S_MIN if self._has_new_dead_letters else self._pace.postpone())
-            elif piece is not None and self.state.has_outputs:
+                self._commit_in(self._pace.postpone())
+            elif piece is not None and (self.state.has_outputs or self._has_new_dead_letters):
                 self._wake.set()
 
     async def _commit_all(self) -> None:
@@ -224,6 +231,8 @@ class GraphRunner(TaskRunner):
                 timer_s = self.state.advance()
             if timer_s is not None:
                 self._commit_in(max(TIMER_COMMIT_S, self._pace.quiet_s))
+            if self._has_new_dead_letters:
+                self._commit_in(QUIET_S_MIN)
             if (delay_s := self.state.output_delay_s) is not None:
                 self._commit_in(delay_s)
             self._wake.clear()

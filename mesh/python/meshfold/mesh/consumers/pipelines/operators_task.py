@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
@@ -9,25 +10,31 @@ from typing import Any, Final
 
 from meshfold._native import (
     StageInfo,
+    has_busy_operator,
+    has_results,
     known_routes,
+    now_ns,
     pack_event,
     published,
-    push_events,
     restore,
-    take_failed,
+    room_for,
     wants_progress,
-    watch_failed,
 )
-from meshfold.core import Event, Graph, ManualClock, Route
-from meshfold.core.actors.runtime.installed import installed_actors
+from meshfold.core import Event, Graph, ManualClock, Retry, Route
 from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
+from meshfold.core.kernel.consumer_hooks import ConsumerHooks
+from meshfold.core.kernel.kernel import set_hooks
 from meshfold.core.logs import get_logger
+from meshfold.core.operators.savepoints import Savepoints
 from meshfold.mesh.consumers.checkpoints.records import SavedParts
 from meshfold.mesh.consumers.options import ConsumerOptions
 from meshfold.mesh.consumers.pipelines.packed import convert_event, described, split_described
 from meshfold.mesh.consumers.pipelines.program import SavedOperators
+from meshfold.mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepAttempts
+from meshfold.mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
 from meshfold.mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
+from meshfold.mesh.consumers.pipelines.task_actors import TaskActors
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.security.capability import pattern_overlap
 
@@ -40,6 +47,8 @@ Build = Callable[[Graph], object]
 #: The latest event of a route is saved only up to this size. Operators save the values that they need themselves.
 LATEST_BYTES_MAX: Final = 256 * 1024
 _LATEST: Final = "latest "
+#: The most steps with results of actors before the task returns to its inputs.
+RESULT_STEPS_MAX: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +71,7 @@ class OperatorWiring:
     changes_keys: bool = False
     #: the inputs without a history. `inputs` has the others
     live_inputs: tuple[Route[Any], ...] = ()
+    retry: Retry = DEFAULT_RETRY
 
     @classmethod
     def of(
@@ -73,7 +83,7 @@ class OperatorWiring:
         afresh: bool = False,
         inputs: Iterable[Route[Any]] | None = None,
     ) -> OperatorWiring:
-        """Call the function on an empty graph, to see what it installs.
+        """Call the function on an empty graph, to see what it installs. No actor starts.
 
         :param inputs: None is all routes of the mesh that it reads
         :raises WiringError: if it reads no durable route, or installs something whose state cannot be saved
@@ -81,23 +91,25 @@ class OperatorWiring:
         if is_async(build):
             raise WiringError(f"the function of {name} is async", fix="use a plain function", item=name)
         with Graph(clock=ManualClock()) as graph:
+            set_hooks(graph, hooks := ConsumerHooks(DEFAULT_RETRY))
             with graph.part("work") as part:
                 build(graph)
-            _refuse_queues(name, graph)
-            inner = _routes_of_networks(name, graph)
+            _refuse_queues(name, graph, hooks)
+            actors = TaskActors(graph, hooks, {})
+            inner = frozenset(actors.routes | {r for r in known_routes(graph) if r.addr.plane == "debug"})
             public = [r for r in part.output_routes if _is_public(r) and r not in inner]
             written = tuple(public if outputs is None else outputs)
             public = [r for r in part.input_routes if _is_public(r) and r not in (*written, *inner)]
             read = tuple(dict.fromkeys(public if inputs is None else inputs))
             live = tuple(r for r in read if not r.has_history)
             inputs = tuple(r for r in read if r.has_history)
-            if live and not inputs:
+            if live and not inputs and not actors.has_sources:
                 raise WiringError(
                     f"{live[0].text} has no history, so {name} would have no offset",
                     fix='declare the route with keep="7d"',
                     item=live[0].text,
                 )
-            if not inputs:
+            if not inputs and not actors.has_sources:
                 raise WiringError(
                     f"{name} reads no route",
                     fix="install operators on the graph that the function gets",
@@ -121,20 +133,6 @@ def _is_public(route: Route[Any]) -> bool:
     return route.addr.layer not in ("internal", "ephemeral")
 
 
-def _routes_of_networks(name: str, graph: Graph) -> frozenset[Route[Any]]:
-    """Return the ports and the reports of the networks in a graph. Their actors must run in the turn of their events."""
-    routes = {r for r in known_routes(graph) if r.addr.plane == "debug"}
-    for actor in installed_actors(graph):
-        if actor.member.run not in ("inline", "native"):
-            raise WiringError(
-                f"the actor {actor.name} runs in a {actor.member.run}, whose results {name} could not commit with their inputs",
-                fix="add it with run='inline'",
-                item=name,
-            )
-        routes.update(actor.wiring.routes.values())
-    return frozenset(routes)
-
-
 def _check_placeholders(name: str, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
     for output in outputs:
         if output.placeholders:
@@ -152,8 +150,8 @@ def _check_placeholders(name: str, inputs: Sequence[Route[Any]], outputs: Sequen
             )
 
 
-def _refuse_queues(name: str, graph: Graph) -> None:
-    queued = {row.edge for row in graph.flow.credit()}
+def _refuse_queues(name: str, graph: Graph, hooks: ConsumerHooks) -> None:
+    queued = {row.edge for row in graph.flow.credit()} - hooks.stream_queues
     for edge in graph.flow.edges():
         # The reports of a network wait in a stream that no result depends on.
         if edge.id in queued and edge.operator is None and not edge.name.startswith("stream debug."):
@@ -192,7 +190,16 @@ class OperatorsTask(Task):
         self._routes = dict.fromkeys((*wiring.routes, *wiring.outputs))
         self._failures = 0
         self._late = 0
+        self._hooks = hooks = ConsumerHooks(wiring.retry)
+        set_hooks(self._graph, hooks)
         wiring.build(self._graph)
+        self._actors = actors = TaskActors(self._graph, hooks, context.saved)
+        self.has_workers = actors.has_workers
+        savepoints = Savepoints(self._graph, hooks, actors.exempt, actors.templates)
+        listed_under = (*wiring.inputs, *wiring.outputs, *wiring.routes)[0]
+        self._attempts = StepAttempts(context, savepoints, hooks, actors.policies, listed_under)
+        #: how many results of actors the next step may deliver
+        self._results_max = 1
         self._operators = SavedOperators(self._graph, context.saved, afresh=wiring.afresh)
         if self._operators.dropped:
             self._counters["states_dropped"] += self._operators.dropped
@@ -210,18 +217,86 @@ class OperatorsTask(Task):
         else:
             restore(self._graph, route, [converted], 0)
 
-    def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
-        """Deliver events of one producer to the operators. One that makes an operator fail becomes a dead letter."""
+    def start(
+        self, on_change: Callable[[], object], on_exception: Callable[[str, BaseException], object]
+    ) -> None:
+        """See `Task.start`."""
+        self._hooks.on_change = on_change
+        self._hooks.on_exception = on_exception
+        self._actors.start()
+
+    def stop(self) -> None:
+        """See `Task.stop`."""
+        self._hooks.on_change = int
+        self._actors.halt()
+
+    def has_room(self) -> bool:
+        """Whether the actors have room, or wait for further events themselves. A full store needs its redrives."""
         graph = self._graph
-        source = route.addr.tag, events[0].producer, events[0].incarnation
-        self._counters["read"] += len(events)
-        watch_failed(graph, *source)
-        if refused := push_events(graph, route, events):
-            self._counters["refused"] += refused
-        if failed := take_failed(graph, *source):
-            for event in events:
-                if event.seq in failed:
-                    self.bury(event, route.schema.description, failed[event.seq], attempts=1)
+        if self._context.dead.is_full:
+            return True
+        if self._actors.initial:
+            return False
+        inputs = (*self._wiring.inputs, *self._wiring.live_inputs)
+        return not has_busy_operator(graph) or all(room_for(graph, route) for route in inputs)
+
+    def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
+        """Deliver events of one producer to the operators, in one step. See `StepAttempts`."""
+        if self._context.clock.paused_s:
+            return 0
+        graph = self._graph
+        room = room_for(graph, route) or (1 if has_busy_operator(graph) else len(events))
+        deliver = self._actors.redelivery(events[0])
+        count = self._attempts.push("input", route, events[:room], deliver)
+        self._counters["read"] += count
+        self.work()
+        return count
+
+    def act(self, action: Callable[[], None]) -> bool:
+        """See `Task.act`."""
+        return not self._context.clock.paused_s and self._attempts.run("action", action)
+
+    def caught_up(self) -> None:
+        """See `Task.caught_up`."""
+        self._attempts.forget("input")
+
+    @property
+    def _is_held(self) -> bool:
+        return self._context.dead.is_full or bool(self._context.clock.paused_s)
+
+    def has_work(self) -> bool:
+        """See `Task.has_work`."""
+        return (has_results(self._graph) or bool(self._actors.initial)) and not self._is_held
+
+    def work(self) -> None:
+        """Deliver initial events and results of actors, for about as long as a step should take."""
+        ends_s = time.monotonic() + STEP_S
+        for _ in range(RESULT_STEPS_MAX):
+            if not self.has_work() or (begun_s := time.monotonic()) > ends_s:
+                break
+            if self._actors.initial:
+                port, events = next(iter(self._actors.initial.items()))
+                count = self._attempts.push("initial", port, events[: self._results_max])
+                self._actors.initial_done(port, count)
+            else:
+                count = self._attempts.send_results(self._results_max)
+            by_time = max(1, count) * STEP_S / max(time.monotonic() - begun_s, 1e-9)
+            self._results_max = max(1, int(min(by_time, max(self._results_max, GROWTH * count), EVENTS_MAX)))
+        self._actors.collect(self._context.dead)
+
+    def run_timers(self) -> int | None:
+        """See `Task.run_timers`. They wait during a pause, and while the dead letters are full."""
+        graph = self._graph
+        # Outside of a step this fires nothing.
+        due_ns = graph.advance()
+        if due_ns is not None and due_ns <= now_ns(graph) and not self._is_held:
+            self._attempts.run("timers", graph.advance)
+            due_ns = graph.advance()
+        self._actors.collect(self._context.dead)
+        self._actors.check_retries()
+        if self.has_work():
+            self._hooks.announce_change()
+        return None if self._is_held else due_ns
 
     def late_events(self) -> int:
         """Return how many events its operators have dropped as late since it was made."""
@@ -237,7 +312,8 @@ class OperatorsTask(Task):
         :raises WiringError: if an operator's state cannot be saved, or events were published that would reach nobody
         """
         graph = self._graph
-        parts = self._operators.save(whole=whole)
+        parts = self._operators.save(whole=whole, meanwhile=lambda: self._actors.collect(self._context.dead))
+        parts |= self._actors.save()
         for route in known_routes(graph):
             if route in self._wiring.inner:
                 continue

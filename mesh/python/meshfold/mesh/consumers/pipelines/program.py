@@ -8,7 +8,7 @@ Invariants
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
@@ -101,7 +101,8 @@ class SavedOperators:
             raise SchemaMismatch(what, fix=fix, **cause.fields) from None
         raise WiringError(what, fix=fix, item=name) from None
 
-    def save(self, *, whole: bool) -> dict[str, bytes | Increment]:
+    def save(self, *, whole: bool, meanwhile: Callable[[], object]) -> dict[str, bytes | Increment]:
         """Return the parts of the state. Takes and raises what `StateChanges.capture` does."""
-        parts = {_OPERATOR + name: data for name, data in self._changes.capture(whole=whole).items()}
+        states = self._changes.capture(whole=whole, meanwhile=meanwhile)
+        parts = {_OPERATOR + name: data for name, data in states.items()}
         return {**self._absent, **parts, _PROGRAM: self._program}

@@ -274,7 +274,7 @@ class _Shuffle(Task):
                 self._done[number] = self._sent[number]
         return [output.output for unread in self._unread for output in unread]
 
-    def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
+    def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
         self._context.counters["read"] += len(events)
         given = self._routes.given(route)
         self._samples.note(given, events)
@@ -284,6 +284,7 @@ class _Shuffle(Task):
                 self._send(number, route.address, described(route, packed), side_input)
         self._progress.note(given, events)
         self._tell_progress()
+        return len(events)
 
     def _send(self, number: int, address: str, body: bytes, side_input: str = "") -> None:
         size_bytes = len(body) + sum(map(len, self._input_tags))

@@ -18,7 +18,7 @@ import msgspec
 
 from meshfold.mesh.consumers.turns import STEP_S
 
-__all__ = ("SLOW_S", "TRIES_MAX", "Step", "StepPlanner", "Trial")
+__all__ = ("EVENTS_MAX", "GROWTH", "SLOW_S", "STEP_S", "TRIES_MAX", "Step", "StepPlanner", "Trial")
 
 #: The most events in one step.
 EVENTS_MAX: Final = 4096
@@ -75,7 +75,7 @@ class StepPlanner:
         return Step(events, Trial(max(events, self._suspects), self._tries + (events == 1)), self._is_slow)
 
     def done(self, events: int, seconds: float, output_bytes: int, room_bytes: int) -> None:
-        """Note what a step has taken.
+        """Note what a step has taken. It has no events if it was undone.
 
         :param room_bytes: what the outputs of one step may take
         """
@@ -83,6 +83,7 @@ class StepPlanner:
             self._trials_left = max(0, self._trials_left - 1)
         self._suspects = max(0, self._suspects - events)
         self._tries = 0
+        events = max(1, events)
         self._is_slow = seconds > events * SLOW_S or (self._is_slow and seconds > events * STEP_S)
         by_time = events * STEP_S / seconds if seconds > 0 else EVENTS_MAX
         by_size = events * room_bytes / output_bytes if output_bytes > 0 else EVENTS_MAX

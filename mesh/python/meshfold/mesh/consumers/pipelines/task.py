@@ -12,6 +12,7 @@ from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import SchemaMismatch
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold.mesh.consumers.dead_letters import DeadLetters
+from meshfold.mesh.consumers.pipelines.task_clock import TaskClock
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.store.options import ReadOptions
 
@@ -72,11 +73,13 @@ class Piece:
 class Task(ABC):
     """A state machine that reads events, and publishes its outputs in a graph.
 
-    Its methods run in the node's event loop, one at a time. Only `take` may run in a thread, if it `calls_functions`.
+    Its methods run in the node's event loop, one at a time. Only `take` and `work` may run in a thread, if it `calls_functions`.
     """
 
     #: whether `take` calls functions of the user, which may be slow or end the process
     calls_functions = True
+    #: whether it has actors with queues. `start` and `stop` may then take long, and its clock flows
+    has_workers = False
 
     def __init__(self, context: TaskContext) -> None:
         self._context = context
@@ -84,8 +87,43 @@ class Task(ABC):
         self.stored = _NEVER
 
     @abstractmethod
-    def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
-        """Process the next events of an input."""
+    def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
+        """Process the next events of an input. Return how many of the first ones are done; it gets the others again."""
+
+    def act(self, action: Callable[[], None]) -> bool:
+        """Call the action of a piece. Return whether it is done."""
+        action()
+        return True
+
+    def start(
+        self, on_change: Callable[[], object], on_exception: Callable[[str, BaseException], object]
+    ) -> None:
+        """Start what runs by itself.
+
+        :param on_change: called in any thread when the task may have work, or has changed outside of a step
+        :param on_exception: called in any thread with what a function of the user has raised, and its source
+        """
+        return
+
+    def stop(self) -> None:
+        """Undo `start`, before the graph is closed."""
+        return
+
+    def has_work(self) -> bool:
+        """Whether `work` has something to do now."""
+        return False
+
+    def work(self) -> None:
+        """Do some of what needs no input: deliver the results of actors."""
+        return
+
+    def caught_up(self) -> None:
+        """Learn that no event waits."""
+        return
+
+    def run_timers(self) -> int | None:
+        """Fire the timers of the graph that are due. Return when the next one is, in ns of its time."""
+        return self._context.graph.advance()
 
     @abstractmethod
     def save(self, *, whole: bool) -> SavedParts:
@@ -155,6 +193,8 @@ class TaskContext:
     dead: DeadLetters
     #: returns the last reported counters of another task of the work; none while it does not run
     counters_of: Callable[[str], Mapping[str, int]]
+    #: that of the graph. The task gets no event while it is paused
+    clock: TaskClock
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from meshfold.core import Graph, Route, Schema
 from meshfold.core.durations import to_seconds
 from meshfold.core.errors import StoreDamaged, TooLarge, WiringError
 from meshfold.core.links.tap import Tap
+from meshfold.core.model.problems import Problems
 from meshfold.core.ports import Clock
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
@@ -21,6 +22,7 @@ from meshfold.mesh.consumers.dead_letters import DeadLetters
 from meshfold.mesh.consumers.pipelines.side_inputs import SideInputs
 from meshfold.mesh.consumers.pipelines.step_planner import Trial
 from meshfold.mesh.consumers.pipelines.task import Clearing, TaskContext, TaskSpec
+from meshfold.mesh.consumers.pipelines.task_clock import TaskClock
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store import Origin, Position
 
@@ -94,26 +96,11 @@ class TaskHead(msgspec.Struct, array_like=True):
         return position
 
 
-class _SteppedClock:
-    """Moves only between the steps of a task, so that no timer fires while the state is saved."""
-
-    def __init__(self, source: Clock, steady_ns: int) -> None:
-        self._source = source
-        self._offset_ns = steady_ns - source.now()[1]
-        # The steady time of a graph begins at the wall time that it reads first.
-        self._now = steady_ns, steady_ns
-
-    def now(self) -> tuple[int, int]:
-        return self._now
-
-    def step(self) -> int:
-        wall_ns, mono_ns = self._source.now()
-        self._now = wall_ns, mono_ns + self._offset_ns
-        return self._now[1]
-
-
 class TaskGraph:
-    """A task in its graph, as of a commit."""
+    """A task in its graph, as of a commit.
+
+    :param problems: those of its node
+    """
 
     def __init__(
         self,
@@ -122,17 +109,20 @@ class TaskGraph:
         checkpoints: Checkpoints,
         clock: Clock,
         counters_of: Callable[[str], Mapping[str, int]],
+        problems: Problems | None = None,
     ) -> None:
         saved = checkpoints.state.joined()
         self.spec = spec
         self.head = head
         self._checkpoints = checkpoints
-        self._clock = _SteppedClock(clock, head.steady_ns)
+        self._clock = TaskClock(clock, head.steady_ns)
         origin = self.origin = Origin.logical(checkpoints.origin_name, head.incarnation)
         graph = Graph(
             name=spec.name.work, clock=self._clock, producer=origin.producer, incarnation=origin.incarnation
         )
         self.graph = graph
+        if problems is not None:
+            graph.problems = problems.part(spec.name.text)
         self.counters = Counter(head.counters)
         self.dead = DeadLetters(
             (*spec.inputs, *spec.routes), saved, checkpoints.limit_bytes, lambda: clock.now()[0] // 1_000_000
@@ -151,7 +141,8 @@ class TaskGraph:
         routes = self._declare_routes()
         # What a task publishes while it is made counts only the first time.
         self._taps = {} if saved else self._attach_taps()
-        self.task = spec.make(TaskContext(graph, saved, self.counters, self.dead, counters_of))
+        self.task = spec.make(TaskContext(graph, saved, self.counters, self.dead, counters_of, self._clock))
+        self._clock.flows = self.task.has_workers
         if saved:
             for route, number in routes:
                 restore(graph, route, [], number + 1)
@@ -205,11 +196,22 @@ class TaskGraph:
         if clearing == "all":
             self.dead.remove(self.dead.find())
 
+    def close(self) -> None:
+        """End the task and its graph. It may take long if the task `has_workers`."""
+        self.task.stop()
+        self.graph.problems.close()
+        self.graph.close()
+
+    @property
+    def paused_s(self) -> float:
+        """How long the task still waits before its next attempt."""
+        return self._clock.paused_s
+
     def advance(self) -> float | None:
-        """Move the clock to the present. Return the seconds until the next timer."""
+        """Move the clock to the present. Return the seconds until the next timer, or until the end of a pause."""
         now_ns = self._clock.step()
-        due = [at for at in (self.graph.advance(), self.task.advance()) if at is not None]
-        return (min(due) - now_ns) / 1e9 if due else None
+        due = [at for at in (self.task.run_timers(), self.task.advance()) if at is not None]
+        return self.paused_s or ((min(due) - now_ns) / 1e9 if due else None)
 
     def leave_room(self, state_bytes: int) -> None:
         """Note how large the state is, without increments."""

@@ -44,6 +44,8 @@ __all__ = ("TaskInputs",)
 BEGUN_MAX: Final = 8
 #: Seconds between two checks of a full dead-letter store.
 FULL_S: Final = 0.2
+#: Seconds between two checks for redrives in a task whose only sources are actors.
+NO_INPUTS_S: Final = 1.0
 TOO_LATE: Final = (
     "it was redriven after its window had closed: `meshfold work rewind` computes the windows anew"
 )
@@ -115,6 +117,8 @@ class TaskInputs:
     @property
     def caught_up(self) -> bool:
         """Whether all is done that the broker is known to have."""
+        if not self._spec.inputs:
+            return True
         return self._in_hand is None and self.follower.caught_up and not self.follower.entries.has_more
 
     @property
@@ -205,6 +209,9 @@ class TaskInputs:
 
     async def _poll(self) -> tuple[Batch, Anchor] | None:
         """Return the next batch, and the entry before it."""
+        if not self._spec.inputs:
+            await asyncio.sleep(NO_INPUTS_S)
+            return None
         if (seeking := self._seeking) is not None:
             if not await seeking.poll(self.follower):
                 return None

@@ -193,7 +193,7 @@ class QueueTask(Task):
         """Whether all jobs that were read are in the mailbox."""
         return not self._entering
 
-    def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
+    def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
         """Add new jobs. One that is too large becomes a dead letter without its payload."""
         self._counters["read"] += len(events)
         # This records the spans of their arrival, which are the parents of the results' spans.
@@ -201,7 +201,7 @@ class QueueTask(Task):
         limit = min(JOB_BYTES_MAX, self.settings.jobs_bytes)
         if self._now < self._purge_until:
             self._counters["purged"] += len(events)
-            return
+            return len(events)
         wanted = self._cancellations.without_cancelled(events)
         if len(wanted) < len(events):
             self._counters["cancelled"] += len(events) - len(wanted)
@@ -215,6 +215,7 @@ class QueueTask(Task):
                     self._bury(redact(job), "", f"the job has more than {limit} bytes; use a lazy payload")
             self._set_entering(fitting)
         self.advance()
+        return len(events)
 
     def advance(self) -> int | None:
         """End pauses, remove silent consumers, and fill the mailbox."""

@@ -1,0 +1,340 @@
+//! Savepoints: the caller lets the graph work in steps, and undoes a step that has failed.
+//!
+//! In a *supervised* graph, nothing that can fail begins by itself. Timers fire, and the results of actors leave them,
+//! only between a savepoint and its end. So the workers of actors change nothing but their own inboxes meanwhile.
+//!
+//! Invariants
+//! - A rollback restores the operators, the numbers and the retained events of routes, the counters, and the taps.
+//! - Its cost follows the number of operators and routes and what the step has changed, not the number of keys.
+//! - After the turn in which something has failed, no further pushed event or result begins a turn.
+
+use std::sync::Arc;
+
+use super::blame::AT_END;
+use super::held::Held;
+use super::history::History;
+use super::{Engine, Kind};
+use crate::counters::Ledger;
+use crate::event::Event;
+use crate::operator::{BuildError, ResultOf};
+use crate::registry::DROP_REASONS;
+
+/// The id by which `Step::Ready` says that something has changed outside of a step. No edge or node has it.
+pub const SUPERVISOR: u32 = 0;
+
+/// A failure in a supervised graph.
+#[derive(Debug)]
+pub struct Failure {
+    /// The node or the edge.
+    pub id: u32,
+    /// The message.
+    pub why: String,
+    /// Whether it is charged to the pushed event or the result of an actor that began its turn.
+    pub is_blamed: bool,
+    /// The key and the time of the item that has failed, if they are known.
+    pub result: Option<ResultOf>,
+}
+
+/// What has happened since the savepoint.
+#[derive(Debug, Default)]
+pub struct Progress {
+    /// The failures, in order.
+    pub failures: Vec<Failure>,
+    /// Pushed events that were left out after a failure.
+    pub skipped: usize,
+    /// Results that have left their actors.
+    pub sent: usize,
+    /// The actor and the output of the last of them.
+    pub last_sender: (u32, usize),
+}
+
+#[derive(Default)]
+pub(super) struct Supervision {
+    /// Nodes whose failures are only counted.
+    exempt: Vec<u32>,
+    progress: Progress,
+    /// How many more results may leave their actors.
+    permits: usize,
+    /// Whether a pushed event or the result of an actor has begun the present turn.
+    has_cause: bool,
+    /// Whether the caller was told of a change, and has not looked since.
+    is_announced: bool,
+    savepoint: Option<Savepoint>,
+}
+
+struct Savepoint {
+    routes: Vec<SavedRoute>,
+    nodes: Vec<SavedNode>,
+    ledgers: Vec<(u32, Ledger)>,
+    taps: Vec<(u32, u64)>,
+    senders: Vec<u32>,
+    held: Held,
+}
+
+struct SavedRoute {
+    next_seq: u64,
+    next_link: u64,
+    history: History,
+    history_bytes: usize,
+}
+
+struct SavedNode {
+    id: u32,
+    emitted: u64,
+    dropped: [u64; DROP_REASONS.len()],
+    stages: Vec<Vec<u8>>,
+}
+
+impl Supervision {
+    /// Note that an event is next. Returns true if it must not begin a turn.
+    #[inline]
+    pub(super) fn skips(&mut self, event: &Event) -> bool {
+        self.has_cause = event.seq_link != 0;
+        let skips = self.has_cause && !self.progress.failures.is_empty();
+        self.progress.skipped += usize::from(skips);
+        skips
+    }
+
+    /// Note that a result leaves an output of an actor. None: it leaves an operator, and can be charged with nothing.
+    pub(super) fn sends(&mut self, sender: Option<(u32, usize)>) {
+        self.permits -= 1;
+        self.has_cause = sender.is_some();
+        self.progress.sent += 1;
+        self.progress.last_sender = sender.unwrap_or_default();
+    }
+}
+
+impl Engine {
+    /// Work only in steps from now on. The failures of the `exempt` nodes end no step.
+    pub fn supervise(&mut self, exempt: Vec<u32>) {
+        self.supervision = Some(Box::new(Supervision {
+            exempt,
+            ..Supervision::default()
+        }));
+    }
+
+    /// Whether the graph works only in steps.
+    #[inline]
+    pub fn is_supervised(&self) -> bool {
+        self.supervision.is_some()
+    }
+
+    /// Whether timers have to wait for a step.
+    pub(super) fn holds_timers(&self) -> bool {
+        let supervision = self.supervision.as_ref();
+        supervision.is_some_and(|supervision| supervision.savepoint.is_none())
+    }
+
+    /// Whether results have to stay in their actors.
+    #[inline]
+    pub(super) fn holds_results(&self) -> bool {
+        let supervision = self.supervision.as_ref();
+        supervision.is_some_and(|supervision| supervision.permits == 0)
+    }
+
+    /// Tell the caller that an actor has done something outside of a step, unless it was told already.
+    #[inline]
+    pub(super) fn announce_change(&mut self) {
+        if let Some(supervision) = &mut self.supervision
+            && supervision.savepoint.is_none()
+            && !std::mem::replace(&mut supervision.is_announced, true)
+        {
+            self.wakes.push_back(SUPERVISOR);
+        }
+    }
+
+    /// Return whether results wait for a step. The next change is announced again.
+    pub fn has_results(&mut self) -> bool {
+        if let Some(supervision) = &mut self.supervision {
+            supervision.is_announced = false;
+        }
+        !self.senders.ready.is_empty()
+    }
+
+    /// Whether an operator has work that it will do without further events.
+    pub fn has_busy_operator(&self) -> bool {
+        self.nodes.keys().any(|id| self.is_busy(*id))
+    }
+
+    /// Record a failure of a stage for the supervisor, if there is one. `stage` None: no input is to blame.
+    pub(super) fn record_failure(
+        &mut self,
+        id: u32,
+        stage: Option<usize>,
+        why: &str,
+        result: Option<ResultOf>,
+    ) {
+        let supervision = self.supervision.as_ref();
+        let Some(supervision) = supervision.filter(|it| !it.exempt.contains(&id)) else {
+            return;
+        };
+        let cause = self.origin.filter(|_| supervision.has_cause).zip(stage);
+        let blamed = cause.and_then(|(origin, stage)| self.blame(origin, id, stage));
+        if let Some(supervision) = &mut self.supervision {
+            supervision.permits = 0;
+            supervision.progress.failures.push(Failure {
+                id,
+                why: why.into(),
+                is_blamed: blamed.is_some(),
+                result,
+            });
+        }
+    }
+
+    /// Record a failure that the caller has seen in this turn: that of an observer, or of a tick.
+    pub fn fail_step(&mut self, id: u32, why: &str, result: Option<ResultOf>) {
+        self.record_failure(id, Some(AT_END), why, result);
+    }
+
+    /// Return what has happened since the savepoint, or since the last call.
+    pub fn take_progress(&mut self) -> Progress {
+        let supervision = self.supervision.as_mut();
+        supervision.map_or_else(Progress::default, |supervision| {
+            supervision.permits = 0;
+            std::mem::take(&mut supervision.progress)
+        })
+    }
+
+    /// Begin a step, while the graph is idle. So many `results` may leave their actors in it. Then call `step`.
+    pub fn savepoint(&mut self, results: usize) -> Result<(), BuildError> {
+        let mut nodes = Vec::with_capacity(self.nodes.len());
+        for (id, node) in &mut self.nodes {
+            let mut stages = vec![Vec::new(); node.stages.len()];
+            for (place, own) in stages.iter_mut().enumerate() {
+                if let Some(operator) = node.operator(place) {
+                    *own = operator.savepoint()?;
+                }
+            }
+            nodes.push(SavedNode {
+                id: *id,
+                emitted: node.emitted,
+                dropped: node.dropped,
+                stages,
+            });
+        }
+        let routes = self.routes.iter_mut().map(|route| {
+            if let Some(newest) = &mut route.newest {
+                newest.savepoint();
+            }
+            SavedRoute {
+                next_seq: route.next_seq,
+                next_link: route.next_link,
+                history: route.history.clone(),
+                history_bytes: route.history_bytes,
+            }
+        });
+        let mut savepoint = Savepoint {
+            routes: routes.collect(),
+            nodes,
+            ledgers: Vec::new(),
+            taps: Vec::new(),
+            senders: self.senders.ready.iter().copied().collect(),
+            held: self.held.clone(),
+        };
+        for (id, edge) in &self.edges {
+            match &edge.kind {
+                Kind::Queue(ring) if &*edge.label == "tap" => {
+                    savepoint.taps.push((*id, ring.added()));
+                }
+                Kind::Port(..) => savepoint.ledgers.push((*id, edge.ledger.clone())),
+                _ => {}
+            }
+        }
+        if let Some(supervision) = &mut self.supervision {
+            supervision.savepoint = Some(savepoint);
+            supervision.permits = results;
+        }
+        Ok(())
+    }
+
+    /// End a step, and keep what it has done. Then call `step`, which wakes the workers of its ticks.
+    pub fn release(&mut self) {
+        if let Some(supervision) = &mut self.supervision {
+            supervision.savepoint = None;
+            supervision.permits = 0;
+        }
+        let newest = self
+            .routes
+            .iter_mut()
+            .filter_map(|route| route.newest.as_mut());
+        newest.for_each(|newest| newest.release());
+        for (id, node) in &mut self.nodes {
+            for place in 0..node.stages.len() {
+                if let Some(operator) = node.operator(place) {
+                    operator.release();
+                    if operator
+                        .inbox()
+                        .is_some_and(crate::operator::inbox::Inbox::wakes)
+                    {
+                        self.wakes.push_back(*id);
+                    }
+                }
+            }
+        }
+    }
+
+    /// End a step while the graph is idle, and undo it. Then call `step`.
+    pub fn roll_back(&mut self) -> Result<(), BuildError> {
+        let Some(savepoint) = self.supervision.as_mut().and_then(|it| it.savepoint.take()) else {
+            return Ok(());
+        };
+        for (route, saved) in self.routes.iter_mut().zip(savepoint.routes) {
+            (route.next_seq, route.next_link) = (saved.next_seq, saved.next_link);
+            (route.history, route.history_bytes) = (saved.history, saved.history_bytes);
+            route.newest.take_if(|newest| !newest.roll_back());
+        }
+        for (id, added) in savepoint.taps {
+            if let Some(ring) = self.ring(id) {
+                ring.take_back(added);
+            }
+        }
+        for (id, ledger) in savepoint.ledgers {
+            if let Some(edge) = self.edges.get_mut(&id) {
+                edge.ledger = ledger;
+            }
+        }
+        self.held = savepoint.held;
+        self.senders.ready = savepoint.senders.into();
+        for saved in savepoint.nodes {
+            self.roll_back_node(&saved)?;
+        }
+        self.due = self.deadline().unwrap_or(i64::MAX);
+        self.release();
+        Ok(())
+    }
+
+    fn roll_back_node(&mut self, saved: &SavedNode) -> Result<(), BuildError> {
+        let Some(node) = self.nodes.get_mut(&saved.id) else {
+            return Ok(());
+        };
+        (node.emitted, node.dropped) = (saved.emitted, saved.dropped);
+        if let Some(lookout) = &mut node.lookout {
+            lookout.forget();
+        }
+        for (place, own) in saved.stages.iter().enumerate() {
+            if let Some(operator) = node.operator(place) {
+                operator.roll_back(own)?;
+            }
+        }
+        // A worker may have completed ticks since the savepoint, so the pending events are counted again.
+        self.rejoin(saved.id);
+        self.wire_template(saved.id);
+        self.attend(saved.id);
+        Ok(())
+    }
+
+    /// Remove the oldest result of an output of an actor, and return it as an event that no reader has got.
+    pub fn take_result(&mut self, id: u32, output: usize) -> Option<Arc<Event>> {
+        let node = self.nodes.get(&id)?;
+        let (route, name) = (node.sides.get(output)?.2, node.name.clone());
+        let result = self.inbox(id)?.take(output)?;
+        Some(self.derive(route, result.item, Some(result.payload), name))
+    }
+
+    /// See `Operator::isolate`.
+    pub fn isolate(&mut self, id: u32, on: bool) {
+        if let Some(first) = self.nodes.get_mut(&id).and_then(|node| node.operator(0)) {
+            first.isolate(on);
+        }
+    }
+}
