@@ -183,7 +183,8 @@ def run_in_steps(plan: Callable[[Graph], Any], *, with_failures: bool) -> list[A
     graph = Graph(clock=clock, seed=1)
     results = list[Any]()
     requests = list[str]()
-    graph.observe(OUT, lambda event: (results.append((event.id, event.value)), requests.append(event.id)))
+    graph.observe(OUT, lambda event: results.append((event.id, event.value)))
+    graph.observe(OUT, lambda event: requests.append(event.id))
     if not isinstance(planned := plan(graph), Operator):
         planned.observe(results.append)
     failing = route("check", "test", "failing", schema=Schema.int())

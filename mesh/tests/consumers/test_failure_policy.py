@@ -465,6 +465,48 @@ async def test_a_byte_stream_passes_between_actors_also_if_its_step_is_repeated(
     await job.has(3_000_000, 100_000)
 
 
+@pytest.mark.parametrize(
+    "flow",
+    [mf.FlowPolicy(overflow="drop_oldest"), mf.FlowPolicy(backpressure="isolate")],
+    ids=["queue", "isolate"],
+)
+async def test_status_counts_what_a_lossy_connection_drops(job: Job, flow: mf.FlowPolicy) -> None:
+    def slowly(value: int) -> int:
+        time.sleep(5 if value == 0 else 0)
+        return value
+
+    def build(graph: mf.Graph) -> None:
+        net = mf.Network(graph, "net")
+        net.add("fast", checking(int))
+        net.add("slow", checking(slowly), run="thread")
+        net.connect("fast.out", "slow.value", flow=flow)
+        net.start()
+        graph.connect(NUMBERS, net.route("fast.value"))
+        graph.connect(net.route("slow.out"), RESULTS)
+
+    await job.start(build)
+    await job.publish(range(3000))
+    await job.mesh.advance(8)
+    assert 0 < len(job.results) < 3000
+    assert job.results == sorted(job.results)
+    assert f"has dropped {3000 - len(job.results)} events" in "".join((await job.mesh.status()).warnings)
+
+
+async def test_an_actor_that_cannot_start_is_a_problem_until_it_can(job: Job) -> None:
+    check = Check(0)
+
+    class Model(Total):
+        def start(self, tick: mf.Tick[Any]) -> None:
+            check(0)
+
+    await job.start(chain((checking(int), {"run": "thread"}), (Model, {"run": "thread"})))
+    await job.publish([100, 20])
+    await job.mesh.until(lambda: check.calls[0] > 1)
+    assert "cannot handle 0" in await job.problems()
+    check.bad.clear()
+    await job.has(100, 120)
+
+
 def test_inspecting_a_pipeline_starts_no_actor() -> None:
     started = list[int]()
 

@@ -108,6 +108,10 @@ class TaskSupervisor(ABC):
             return RESTART_S
         if may_pass(error):
             return RETRY_S
+        if error.fields.get("because") == "start":
+            # An actor may need a database or a device that comes back.
+            self._scope.note_exception(f"the start of {self.definition.name.text}", error.__cause__ or error)
+            return WAIT_S
         if error.fields.get("waits"):
             self._is_outdated = True
             return WAIT_S

@@ -39,6 +39,12 @@ def pipeline_tasks(
 
 
 def _keys(options: ConsumerOptions, wiring: OperatorWiring, by: PartitionBy) -> Mapping[Route[Any], Key]:
+    if not wiring.inputs:
+        raise WiringError(
+            f"{options.name} reads no durable route that could be partitioned",
+            fix="pass failover=True instead",
+            item="partitions",
+        )
     if isinstance(by, Mapping):
         return dict(by)  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
     if len(wiring.inputs) > 1:

@@ -330,6 +330,7 @@ class OperatorsTask(Task):
         return {} if self._is_cleared else parts
 
     def _count(self) -> None:
+        self._actors.report_drops()
         count, last = self._graph.failures()
         if count > self._failures:
             if count.bit_length() > self._failures.bit_length():

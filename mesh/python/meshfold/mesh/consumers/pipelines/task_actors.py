@@ -22,6 +22,8 @@ from meshfold._native import declare, isolate_tick, pack_events, push_events, un
 from meshfold.core import Event, Graph, Retry, Route, Schema, route
 from meshfold.core.actors.runtime.initial import digest_of
 from meshfold.core.actors.runtime.installed import InstalledActor, installed_actors
+from meshfold.core.concurrency.scope import error_text
+from meshfold.core.errors import WiringError
 from meshfold.core.kernel.consumer_hooks import ConsumerHooks, FailedTick
 from meshfold.core.model.failure_policy import DeadLetter, Skip
 from meshfold.mesh.consumers.dead_letters import DeadLetters
@@ -29,6 +31,7 @@ from meshfold.mesh.consumers.dead_letters import DeadLetters
 __all__ = ("TaskActors",)
 
 _INITIAL: Final = "initial events"
+_OVERFLOWS: Final = ("overflow_oldest", "overflow_newest", "coalesced")
 #: For each input of a tick: the id of its schema, and its packed event.
 _JOINED: Final = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]])
 
@@ -115,11 +118,19 @@ class TaskActors:
     def start(self) -> None:
         """Start the actors, unless they are closed. It may take long.
 
-        :raises Exception: what the method `start` of an actor has raised
+        :raises WiringError: with `because="start"`, if the method `start` of an actor has raised
         """
         with self._lock:
             while self._hooks.starts and not self._is_closed:
-                self._hooks.starts.pop(0)()
+                try:
+                    self._hooks.starts.pop(0)()
+                except Exception as error:
+                    raise WiringError(
+                        f"an actor cannot start: {error_text(error)}",
+                        fix="remove the cause; the consumer tries again",
+                        item=self._graph.name,
+                        because="start",
+                    ) from error
 
     def halt(self) -> None:
         """Let no actor begin another tick. It waits for `start`. Closing the graph then ends their threads and processes."""
@@ -151,6 +162,19 @@ class TaskActors:
         failed_ticks = self._hooks.failed_ticks
         while failed_ticks:
             self._add_letter(dead, failed_ticks.popleft())
+
+    def report_drops(self) -> None:
+        """Warn of the events that lossy connections have dropped in this run."""
+        for edge in self._graph.flow.edges() if self._actors else ():
+            dropped = edge.counters.dropped
+            count = sum(dropped.get(reason, 0) for reason in _OVERFLOWS) if edge.kind == "connect" else 0
+            if count:
+                self._graph.problems.report(
+                    f"dropped by {edge.name}",
+                    f"the connection {edge.name} has dropped {count} events since the consumer started",
+                    fix="make its reader faster, or remove its flow policy",
+                    severity="warning",
+                )
 
     def check_retries(self) -> None:
         """End the problems of the actors that no longer wait to repeat a tick."""
