@@ -129,7 +129,7 @@ async def test_database_office_and_traces_have_each_alarm_after_a_kill(
 
         # The kill comes during an overload, so a successor without the state would report it again.
         await until(lambda: [state for state, _ in plant.at_the_office[-1:]] == ["overloaded"])
-        (task,) = json.loads(meshfold("work ls --json"))["tasks"]
+        (task,) = [row for row in json.loads(meshfold("consumer ls --json"))["consumers"] if row["failover"]]
         leader = task["node"]
         (successor,) = {"alarm-1", "alarm-2"} - {leader}
         os.kill(int(re.findall(rf"{leader} is process (\d+)", plant.printed)[0]), signal.SIGKILL)

@@ -23,7 +23,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, Final
 
-from meshfold.core import Event, Graph, MailboxDescriptor, Retry, Schema, field, mean, route, value
+from meshfold.core import Event, Graph, Retry, Schema, field, mean, route, value
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node, QueueConsumer
 from meshfold.mesh.node.local import LocalMesh
@@ -75,8 +75,8 @@ def work(mode: str, name: str, context: Path) -> None:
             keys: dict[Any, Any] = {ORDERS: None, PRICES: field("article")}
             node.pipeline("articles", by=keys, partitions=5, lease=LEASE_S)(by_article)
         else:
-            rules = MailboxDescriptor(8192, "mpmc_unique", retry=Retry(999, backoff=0))
-            queue = node.queue("jobs", JOBS, rules, results=DONE, lease=LEASE_S)
+            rules: dict[str, Any] = {"capacity": 8192, "retry": Retry(999, backoff=0)}
+            queue = node.queue("jobs", JOBS, **rules, results=DONE, lease=LEASE_S)
             for _ in range(WORKERS[name]):
                 threading.Thread(target=consume, args=(queue.consumer(prefetch=256),), daemon=True).start()
         parent = multiprocessing.parent_process()

@@ -68,7 +68,7 @@ class Ours(Tags, Member):
                 self.values.extend(batch)
 
             for route in routes:
-                await self.node.on(route, batch=1024)(historian).ready(WAIT_S)
+                await self.node.on(route, batch=1024, name="historian/{route}")(historian).ready(WAIT_S)
             return
         for route in routes:
             self.node.graph.observe(route, lambda event: self.values.append(event.value))

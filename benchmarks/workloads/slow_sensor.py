@@ -41,7 +41,7 @@ class Historian(Member):
     """Handles the events."""
 
     async def read(self, sensor: str) -> None:
-        @self.node.on(_route(sensor))
+        @self.node.on(_route(sensor), name="read/{route}")
         async def historian(value: object) -> None:
             pass
 

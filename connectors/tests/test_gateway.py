@@ -11,7 +11,7 @@ import pytest
 from meshfold.connectors import Reading, Readings, Setup, catalog
 from meshfold.connectors.conformance.bench import Bench, until
 from meshfold.connectors.gateway.plan import Plan, Surroundings
-from meshfold.core import Event, route
+from meshfold.core import Event, Retry, route
 from meshfold.core.actors import Effects
 from meshfold.core.errors import EffectDenied, WiringError
 from running_gateway import running
@@ -70,6 +70,20 @@ def test_a_mistake_or_a_reach_too_far_is_one_error(tmp_path: Path, old: str, new
     assert old in EXAMPLE
     (only,) = plan_of(tmp_path, EXAMPLE.replace(old, new)).errors
     assert error in str(only) and "sesame" not in str(only)
+
+
+def test_a_sink_has_the_options_of_a_consumer(tmp_path: Path) -> None:
+    def with_options(lines: str) -> Plan:
+        return plan_of(tmp_path, EXAMPLE.replace('of = "totals"', f'of = "totals"\n{lines}'))
+
+    plan = with_options('retry = 5\nsince = "last"\nfailover = true')
+    options = plan.connectors["history"].options
+    assert (options["retry"], options["since"], plan.rules["runs"]) == (Retry(5), "last", ["history"])
+    plan = with_options('retry = { times = 2, backoff = 1.5 }\nsince = "2030-01-01T08:00Z"')
+    assert plan.connectors["history"].options["retry"] == Retry(2, backoff=1.5) and not plan.errors
+    for wrong in ('since = "soon"', 'since = "2030-01-01T08:00"', "retry = -1", "retry = { time = 2 }"):
+        (error,) = with_options(wrong).errors
+        assert wrong.split()[0] in str(error).lower()
 
 
 def test_a_route_has_the_options_that_it_has_in_python(tmp_path: Path) -> None:

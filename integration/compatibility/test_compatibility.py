@@ -48,7 +48,7 @@ def test_the_plant_continues_where_it_has_crashed(release: Path) -> None:
         assert await stored(panel, plant.totals) == [1, 3, 6, 10, 15, 21, 28, 36]
         assert await stored(panel, plant.counts) == [1, 2, 3, 4, 5, 6, 7, 8]
 
-        await mesh.command("reader redrive panel show")
+        await mesh.command("consumer redrive show")
         await mesh.until(lambda: plant.REJECTED in app.handled)
         job = await anext(worker.queue("labels", plant.jobs).consumer())
         assert job.value == "waits"
@@ -69,8 +69,8 @@ def test_the_nodes_refill_a_broker_that_has_lost_its_stream(release: Path) -> No
         await mesh.advance("30s")
         assert await stored(panel, plant.weights) == weights_of(1, 2, 3, 4, 5, 6, 7)
         assert await stored(panel, plant.totals) == [1, 3, 6, 10, 15, 21, 28]
-        tasks = (await mesh.command("work ls --json", check=False)).json["tasks"]
-        (counters,) = [task["counters"] for task in tasks if task["work"] == "totals"]
+        tasks = (await mesh.command("consumer ls --json", check=False)).json["consumers"]
+        (counters,) = [task["counters"] for task in tasks if task["name"] == "totals"]
         assert not counters.get("lost_commits")
 
     reopen(release, test)

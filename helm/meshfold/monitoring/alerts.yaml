@@ -48,6 +48,12 @@ groups:
         annotations:
           summary: "events of {{ $labels.route }} are lost at {{ $labels.node }} ({{ $labels.reason }})"
           description: "`meshfold audit flow` shows where."
+      - alert: MeshfoldConsumerMissesEvents
+        expr: increase(meshfold_consumer_events_total{what="missed"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "the {{ $labels.kind }} {{ $labels.consumer }} at {{ $labels.node }} has missed events"
+          description: They expired or were lost before it had read them. `meshfold consumer ls` counts them.
       - alert: MeshfoldSlowReader
         expr: meshfold_queue_depth > 1000
         for: 5m

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from meshfold.connectors import Reading, Readings, Setup
-from meshfold.core import Event, Route, Schema, WriteBinding, count, route
+from meshfold.core import Event, Retry, Route, Schema, WriteBinding, count, route
 from meshfold.core.errors import Rejected, StoreUnavailable, TransportTimeout, WiringError
 from meshfold.mesh import LocalMesh, Node
 from meshfold.mesh.connecting.recent_ids import RecentIds
@@ -109,7 +109,7 @@ def collect(node: Node, of: Route[Any]) -> list[Event[Any]]:
     async def collect(event: Event[Any]) -> None:
         events.append(event)
 
-    node.on(of)(collect)
+    node.on(of, name="collect/{route}")(collect)
     return events
 
 
@@ -284,9 +284,7 @@ async def test_a_command_sends_a_setpoint_to_the_address_of_its_binding(
     assert "acknowledged" in sent.out and freezer.written == [("defrost", 8.0)]
 
 
-@pytest.mark.parametrize(
-    ("order", "rows"), [("skip gateway table --to now", [1, 3]), ("rewind gateway table", [1, 1, 2, 3])]
-)
+@pytest.mark.parametrize(("order", "rows"), [("skip table --to now", [1, 3]), ("rewind table", [1, 1, 2, 3])])
 async def test_an_order_holds_if_a_sink_restarts_before_its_next_write(
     simulated_mesh: SimulatedMesh, order: str, rows: list[float]
 ) -> None:
@@ -308,7 +306,7 @@ async def test_an_order_holds_if_a_sink_restarts_before_its_next_write(
     await run.close()
     await node.publish(results, 2.0)
     await simulated_mesh.advance("1s")
-    await simulated_mesh.command(f"reader {order} --yes")
+    await simulated_mesh.command(f"consumer {order} --yes")
     table.fails = True
     node.sink("table", table, of=results)
     await simulated_mesh.advance("2s")
@@ -347,9 +345,59 @@ async def test_the_position_of_the_peer_makes_a_sink_exactly_once(mesh: LocalMes
         node.sink("table", table, of=results)
         await until(lambda: 4.0 in table.rows)
         assert table.rows == [1, 2, 3, 4]
-        assert await problems(node) == (
-            "gateway: the reader table of hub/line/results has dead letters (1): see `meshfold reader show gateway table`"
-        )
+        assert await problems(node) == ""
+        assert (await node.report()).work[0].gauges["dead_letters"] == 1
+
+
+async def test_a_peer_that_is_down_uses_up_no_attempt_and_a_write_that_fails_does(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    class Fragile(Table):
+        is_down = False
+
+        async def open(self, setup: Setup) -> bytes:
+            if self.is_down:
+                raise ConnectionRefusedError
+            return await super().open(setup)
+
+        async def write(self, events: Sequence[Event[float]], position: bytes) -> None:
+            if self.is_down or any(event.value == 13 for event in events):
+                raise OSError(f"no room, says {self._secret}")
+            await super().write(events, position)
+
+    mesh = simulated_mesh
+    table = Fragile()
+    node = await mesh.start("gateway")
+    sink = await node.sink("table", table, of=NUMBERS, retry=Retry(0)).ready()
+    table.is_down = True
+    for value in (1.0, 13.0, 2.0):
+        await node.publish(NUMBERS, value)
+    await mesh.advance(100)
+    assert "the sink table has failed, and connects again" in await problems(node)
+    table.is_down = False
+    await mesh.until(lambda: len(table.rows) == 2, within=90)
+    assert (table.rows, sink.counters["dead_letters"]) == ([1, 2], 1)
+    assert "no room, says REDACTED" in (await mesh.command("consumer show table")).out
+
+
+async def test_a_running_sink_continues_from_the_backup_that_its_peer_has_restored(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    table = Table()
+    node = await simulated_mesh.start("gateway")
+    node.sink("table", table, of=NUMBERS)
+    await node.publish(NUMBERS, 1.0, until="stored")
+    backup = list(table.rows), table.position
+    await node.publish(NUMBERS, 2.0, until="stored")
+
+    async def restore(events: Sequence[Event[float]], position: bytes) -> None:
+        del vars(table)["write"]
+        table.rows, table.position = backup
+        raise ConnectionResetError
+
+    vars(table)["write"] = restore
+    await node.publish(NUMBERS, 3.0, until="stored")
+    assert table.rows == [1, 2, 3]
 
 
 async def test_a_dead_letter_of_a_sink_has_no_secret_and_can_be_redriven(
@@ -362,12 +410,9 @@ async def test_a_dead_letter_of_a_sink_has_no_secret_and_can_be_redriven(
     for value in (-1.0, 1.0):
         await node.publish(results, value)
     await until(lambda: table.rows)
-    assert (
-        "negative, says REDACTED"
-        in (await simulated_mesh.command("reader show gateway table", check=False)).out
-    )
+    assert "negative, says REDACTED" in (await simulated_mesh.command("consumer show table", check=False)).out
     table.lowest = -5.0
-    await simulated_mesh.command("reader redrive gateway table")
+    await simulated_mesh.command("consumer redrive table")
     await until(lambda: table.rows == [1, -1])
 
 

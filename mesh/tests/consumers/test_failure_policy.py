@@ -55,7 +55,6 @@ class Job:
         self.mesh = mesh
         self._failover = failover
         #: `meshfold work` reaches only consumers with failover
-        self.has_commands = failover
         self.results = list[int]()
         self.counts = list[int]()
 
@@ -91,10 +90,8 @@ class Job:
         return runner.state.dead
 
     async def reasons(self) -> list[str]:
-        if not self.has_commands:
-            return [letter.reason for letter in self.dead.find()]
-        shown = await self.mesh.command("work show job --json")
-        return [letter["reason"] for task in shown.json["tasks"] for letter in task["dead_letters"]]
+        shown = await self.mesh.command("consumer show job --json")
+        return [letter["reason"] for task in shown.json["consumers"] for letter in task["dead_letters"]]
 
     async def problems(self) -> str:
         return "\n".join((await self.mesh.status()).problems)
@@ -104,10 +101,7 @@ class Job:
         return "\n".join(one["traceback"] for one in raised)
 
     async def redrive(self) -> None:
-        if self.has_commands:
-            await self.mesh.command("work redrive job")
-        else:
-            self.dead.redrive(self.dead.find())
+        await self.mesh.command("consumer redrive job")
 
     async def crash(self) -> None:
         self.mesh.kill("worker")
@@ -237,9 +231,8 @@ async def test_a_window_is_retried_and_then_only_its_result_is_skipped(job: Job)
     assert 4 <= broken.calls[12] <= 6
     (reason,) = await job.reasons()
     assert "cannot handle 12 (the result of the key 'b' at 2029-12-26T17:20:20" in reason
-    if job.has_commands:
-        refused = await job.mesh.command("work redrive job", check=False)
-        assert refused.code and "rewind" in refused.out + refused.err
+    refused = await job.mesh.command("consumer redrive job", check=False)
+    assert refused.code and "rewind" in refused.out + refused.err
 
 
 async def test_a_timer_is_retried_and_then_skipped(job: Job) -> None:

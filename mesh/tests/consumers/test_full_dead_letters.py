@@ -12,7 +12,6 @@ from meshfold.testing import SimulatedMesh
 from simulated_work import NUMBERS, RESULTS, Plant, doubling
 
 COUNT = 600
-ONCE = mf.MailboxDescriptor(delivery_mode="mpmc_unique", retry=mf.Retry(0))
 
 
 @pytest.mark.parametrize("kind", ["singleton", "singleton with long reasons", "partitions", "queue"])
@@ -30,7 +29,9 @@ async def test_a_full_store_stops_the_work_until_its_dead_letters_are_redriven(
         if kind == "partitions":
             node.pipeline("sums", by=str, partitions=2)(doubling(check))
         elif kind == "queue":
-            async for job in node.queue("sums", NUMBERS, ONCE, results=RESULTS).consumer(prefetch=32):
+            async for job in node.queue("sums", NUMBERS, retry=mf.Retry(0), results=RESULTS).consumer(
+                prefetch=32
+            ):
                 with contextlib.suppress(mf.Rejected), job:
                     job.ack(2 * check(job.value))
         else:
@@ -51,7 +52,7 @@ async def test_a_full_store_stops_the_work_until_its_dead_letters_are_redriven(
     assert problems and all("its dead-letter store is full, so it waits" in line for line in problems)
 
     reasons.clear()
-    await mesh.command(f"{'queue' if kind == 'queue' else 'work'} redrive sums")
+    await mesh.command("consumer redrive sums")
     await mesh.until(lambda: len(plant.results) >= COUNT)
     await plant.is_well()
     assert sorted(plant.results) == list(range(0, 2 * COUNT, 2))

@@ -18,8 +18,8 @@ from owning import let_all_own
 
 JOBS = route("shop", "mail", "jobs", schema=Schema.int(), keep="7d")
 SENT = route("shop", "mail", "sent", schema=Schema.int(), keep="7d")
-ONCE = MailboxDescriptor(1024, "mpmc_unique", lease=1.0, retry=Retry(0))
-SMALL = MailboxDescriptor(4, "mpmc_unique")
+ONCE: dict[str, Any] = {"job_lease": 1.0, "retry": Retry(0)}
+SMALL: dict[str, Any] = {"capacity": 4}
 
 
 async def start(mesh: SimulatedMesh, *names: str) -> list[Node]:
@@ -60,7 +60,7 @@ async def problems(mesh: SimulatedMesh) -> str:
 async def test_prefetched_jobs_use_no_attempt_when_a_worker_closes(simulated_mesh: SimulatedMesh) -> None:
     (node,) = await start(simulated_mesh, "a")
     await store(node, JOBS, range(10))
-    queue = node.queue("mail", JOBS, ONCE)
+    queue = node.queue("mail", JOBS, **ONCE)
     for number in range(3):
         async with queue.consumer(prefetch=256) as consumer:
             job = await receive(consumer)
@@ -77,7 +77,7 @@ async def test_a_job_that_kills_its_worker_takes_no_other_job_with_it(
     mesh = simulated_mesh
     host, _ = await start(mesh, "host", "worker")
     await store(host, JOBS, range(10))
-    queue = host.queue("mail", JOBS, MailboxDescriptor(64, "mpmc_unique", retry=Retry(1, backoff=0)))
+    queue = host.queue("mail", JOBS, capacity=64, retry=Retry(1, backoff=0))
     seen: list[int] = []
 
     async def work(node: Node, stop: asyncio.Event) -> None:
@@ -108,8 +108,8 @@ async def test_a_living_worker_keeps_its_lease_and_shares_what_it_has_prefetched
 ) -> None:
     host, worker = await start(simulated_mesh, "host", "worker")
     await store(host, JOBS, range(4))
-    queue = host.queue("mail", JOBS, ONCE, lease=30)
-    slow = await receive(worker.queue("mail", JOBS, ONCE, host=False).consumer(prefetch=8))
+    queue = host.queue("mail", JOBS, **ONCE, lease=30)
+    slow = await receive(worker.queue("mail", JOBS, **ONCE, host=False).consumer(prefetch=8))
     assert await drain(queue.consumer(), 8) == [1, 2, 3]
     with simulated_mesh.cut("broker"):
         await simulated_mesh.advance(12)
@@ -123,7 +123,7 @@ async def test_a_dropped_job_and_one_that_runs_too_long_are_failed_attempts(
 ) -> None:
     (node,) = await start(simulated_mesh, "a")
     await store(node, JOBS, range(2))
-    queue = node.queue("mail", JOBS, ONCE)
+    queue = node.queue("mail", JOBS, **ONCE)
     consumer = queue.consumer(job_timeout=5)
     await receive(consumer)
     hung = await receive(consumer)
@@ -140,10 +140,10 @@ async def test_a_backoff_holds_up_only_its_own_key(simulated_mesh: SimulatedMesh
     (node,) = await start(simulated_mesh, "a")
     await store(node, JOBS, range(6), key="stuck")
     await store(node, JOBS, range(6, 12), key="other")
-    rules = MailboxDescriptor(4, "mpmc_unique", ordering, retry=Retry(1, backoff=6))
+    rules: dict[str, Any] = {"capacity": 4, "ordering_policy": ordering, "retry": Retry(1, backoff=6)}
     if ordering == "keyed_fifo":
-        rules = MailboxDescriptor(4, "key_affine", ordering, retry=rules.retry)
-    consumer = node.queue("mail", JOBS, rules).consumer()
+        rules["delivery_mode"] = "key_affine"
+    consumer = node.queue("mail", JOBS, **rules).consumer()
     (await consumer.areceive()).nack()
     # Nothing else runs between the two calls, so the request for the next job could overtake the outcome.
     with await consumer.areceive() as job:
@@ -153,9 +153,8 @@ async def test_a_backoff_holds_up_only_its_own_key(simulated_mesh: SimulatedMesh
 
 
 def test_the_default_pauses_outlast_ten_minutes() -> None:
-    for descriptor in (None, SMALL):
-        retry = QueueSettings.of("mail", JOBS, descriptor, None, None, None).descriptor.retry
-        assert retry is not None and sum(map(retry.pause, range(1, retry.times + 1))) > 600
+    retry = QueueSettings.of("mail", JOBS, MailboxDescriptor(), None, None, None).descriptor.retry
+    assert retry is not None and sum(map(retry.pause, range(1, retry.times + 1))) > 600
 
 
 async def test_delayed_jobs_wait_and_hold_up_nothing_even_over_a_restart(
@@ -166,12 +165,12 @@ async def test_delayed_jobs_wait_and_hold_up_nothing_even_over_a_restart(
     began_s = mesh.elapsed_s
     await store(node, JOBS, range(6), key="same", guards=[not_before(25)])
     await store(node, JOBS, [6], key="same")
-    queue = node.queue("mail", JOBS, SMALL)
+    queue = node.queue("mail", JOBS, **SMALL)
     assert await drain(queue.consumer(), 4) == [6]
     assert (await queue.snapshot()).delayed == 6
     await queue.close()
     await mesh.advance(10)
-    consumer = node.queue("mail", JOBS, SMALL).consumer()
+    consumer = node.queue("mail", JOBS, **SMALL).consumer()
     job = await receive(consumer)
     assert job.value == 0 and 25 <= mesh.elapsed_s - began_s < 27
     for give_back, attempt in ((Job[int].postpone, 1), (lambda job, delay: job.nack(delay=delay), 2)):
@@ -188,7 +187,7 @@ async def test_a_job_is_cancelled_wherever_it_is(simulated_mesh: SimulatedMesh) 
     (node,) = await start(mesh, "a")
     batches = [await store(node, JOBS, range(first, first + 10)) for first in (0, 10, 20)]
     events = list(itertools.chain(*batches))
-    queue = node.queue("mail", JOBS, SMALL)
+    queue = node.queue("mail", JOBS, **SMALL)
     consumer = queue.consumer(prefetch=2)
     await (await receive(consumer)).nack(retryable=False)
     await (await receive(consumer)).postpone(5)
@@ -208,17 +207,17 @@ async def test_dead_letters_are_a_problem_and_a_purge_reaches_the_route(
     (node,) = await start(mesh, "a")
     for first in range(0, 40, 10):
         await store(node, JOBS, range(first, first + 10))
-    queue = node.queue("mail", JOBS, SMALL)
+    queue = node.queue("mail", JOBS, **SMALL)
     consumer = queue.consumer()
     await (await receive(consumer)).nack(retryable=False)
-    assert "the queue mail has dead letters: 1" in await problems(mesh)
+    assert "the consumer mail has dead letters: 1" in await problems(mesh)
     assert (await mesh.command("queue purge mail", check=False)).code
-    assert (await mesh.command("queue purge mail --dead --yes --json")).json["purged"] == 1
+    assert await queue.discard() == 1
     assert not await problems(mesh)
     assert await queue.purge() == 39
     await store(node, JOBS, [40])
     await queue.close()
-    assert await drain(node.queue("mail", JOBS, SMALL).consumer(), 5) == [40]
+    assert await drain(node.queue("mail", JOBS, **SMALL).consumer(), 5) == [40]
 
 
 async def test_the_host_refuses_a_result_that_is_no_value(
@@ -255,22 +254,20 @@ async def test_saved_jobs_and_dead_letters_are_converted_or_refused(simulated_me
     mesh = simulated_mesh
     shop, old, new = await start(mesh, "shop", "old", "new")
     await store(shop, OLD_JOBS, [Refund(amount) for amount in (100, 200, -1, 300, 400, 500, 600)])
-    queue = old.queue("refunds", OLD_JOBS, SMALL)
+    queue = old.queue("refunds", OLD_JOBS, **SMALL)
     await (await receive(queue.consumer())).nack(retryable=False)
     await queue.close()
 
-    queue = new.queue("refunds", NEW_JOBS, SMALL)
+    queue = new.queue("refunds", NEW_JOBS, **SMALL)
     assert "cannot convert" in (await queue.snapshot(30)).dead_letters[1].reason
     await queue.close()
 
-    queue = old.queue("refunds", OLD_JOBS, SMALL)
-    work = queue.work
-    assert work is not None
+    queue = old.queue("refunds", OLD_JOBS, **SMALL)
     mesh.allow_failures("holds jobs of another schema")
-    await mesh.until(lambda: work.state == "failed")
+    await mesh.until(lambda: queue.state == "failed")
     await queue.close()
 
-    queue = new.queue("refunds", NEW_JOBS, SMALL)
+    queue = new.queue("refunds", NEW_JOBS, **SMALL)
     consumer = queue.consumer()
     assert [refund.amount for refund in await drain(consumer, 5)] == [2, 3, 4, 5, 6]
     assert await queue.redrive() == 1

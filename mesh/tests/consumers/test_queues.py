@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import sys
 import time
+from typing import Any
 
 import pytest
-from meshfold.core import MailboxDescriptor, Retry, Schema, route
+from meshfold.core import Retry, Schema, route
 from meshfold.core.errors import GrantDenied, LeaseExpired, SchemaMismatch, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.lazy import LazyPayloadSource
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.queues import QUEUE_LEASE, QUEUE_SHOW, LeaseQuery, ShowQueue
+from meshfold.mesh.protocol.consumers import CONSUMER_SHOW, ShowTasks
+from meshfold.mesh.protocol.queues import QUEUE_LEASE, LeaseQuery
 from meshfold.mesh.telemetry.metrics import render
 from meshfold.security import Capability, Caveat, CaveatKind
 from node_parts import parts_of
@@ -33,16 +33,16 @@ def patient_queues(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.simulated
 async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> None:
-    rules = MailboxDescriptor(4, "mpmc_unique", lease=600.0)
+    rules: dict[str, Any] = {"capacity": 4, "job_lease": 600.0}
     mesh.grant("hub", Capability(Action.WRITE_REQUEST, "state.internal.work.squares.>"))
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(JOBS)
         hub.graph.publish_many(JOBS, list(range(20)))
-        first = a.queue("squares", JOBS, rules, results=DONE, lease=LEASE_S)
+        first = a.queue("squares", JOBS, **rules, results=DONE, lease=LEASE_S)
         async with hub.queue("squares", JOBS, results=DONE, host=False).consumer() as consumer:
             slow = await consumer.areceive()
             done = collect(hub, DONE)
-            second = b.queue("squares", JOBS, rules, results=DONE, lease=LEASE_S)
+            second = b.queue("squares", JOBS, **rules, results=DONE, lease=LEASE_S)
             await first.close()
             async for job in consumer:
                 job.ack(job.value**2)
@@ -62,8 +62,12 @@ async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh:
         for number, qos in enumerate((0, 5)):
             hub.graph.publish(JOBS, number, qos=qos)
         await shared.reached("durable", WAIT_S)
-        rules = MailboxDescriptor(8, "mpmc_unique", "priority_stable", retry=Retry(4, backoff=0.2, factor=1))
-        async with a.queue("ranked", JOBS, rules, lease=LEASE_S).consumer() as consumer:
+        rules: dict[str, Any] = {
+            "capacity": 8,
+            "ordering_policy": "priority_stable",
+            "retry": Retry(4, backoff=0.2, factor=1),
+        }
+        async with a.queue("ranked", JOBS, **rules, lease=LEASE_S).consumer() as consumer:
             urgent = await consumer.areceive()
             await urgent.ack()
             other = await consumer.areceive()
@@ -81,8 +85,10 @@ async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(JOBS)
         event = hub.graph.publish(JOBS, 1)
-        rules = MailboxDescriptor(8, "mpmc_unique", retry=Retry(1, backoff=0))
-        queue = a.queue("orders", JOBS, rules, poison=POISON, groups=["print", "bill"], lease=LEASE_S)
+        rules: dict[str, Any] = {"capacity": 8, "retry": Retry(1, backoff=0)}
+        queue = a.queue(
+            "orders", JOBS, **rules, dead_letter_route=POISON, groups=["print", "bill"], lease=LEASE_S
+        )
         printer = queue.consumer()
         for _ in range(2):
             with pytest.raises(OSError), await printer.areceive():
@@ -90,7 +96,7 @@ async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
         poison = collect(hub, POISON)
         await until(lambda: poison)
         assert poison[0].operator == "orders poison: print, attempt 2: OSError: no paper"
-        assert b'what="dead_letters",work="orders"} 1.0' in render([await a.report()])
+        assert b'task="queue",what="dead_letters"} 1.0' in render([await a.report()])
         await (await queue.consumer("bill").areceive()).ack()
         assert [await queue.redrive(jobs, timeout=WAIT_S) for jobs in (["other"], None, None)] == [0, 1, 0]
         again = await printer.areceive()
@@ -103,7 +109,7 @@ async def test_the_result_of_an_expired_lease_is_dropped(mesh: LocalMesh) -> Non
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(JOBS)
         hub.graph.publish(JOBS, 1)
-        queue = a.queue("slow", JOBS, MailboxDescriptor(retry=Retry(999, backoff=0)), results=DONE)
+        queue = a.queue("slow", JOBS, retry=Retry(999, backoff=0), results=DONE)
         consumer = queue.consumer(job_timeout=0.2)
         late = await consumer.areceive()
         again = await asyncio.to_thread(consumer.receive, WAIT_S)
@@ -129,38 +135,11 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
         with pytest.raises(GrantDenied):
             await host.ask(QUEUE_LEASE, LeaseQuery("jobs", "consumers", "thief", 1, b""), WAIT_S)
         with pytest.raises(GrantDenied):
-            await host.redrive(None, WAIT_S)
+            await host.change_letters("redrive", None, WAIT_S)
         with pytest.raises(GrantDenied):
             await host.cancel(["job"], WAIT_S)
         with pytest.raises(GrantDenied):
-            await host.purge(WAIT_S, only_dead=False)
-
-
-async def meshfold_queue(*args: str, code: int = 0) -> str:
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "meshfold", "queue", *args, stdout=asyncio.subprocess.PIPE
-    )
-    out, _ = await process.communicate()
-    assert process.returncode == code
-    return out.decode()
-
-
-@pytest.mark.slow
-async def test_the_commands_list_show_and_redrive(mesh: LocalMesh) -> None:
-    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(JOBS)
-        hub.graph.publish(JOBS, 1)
-        job = await a.queue("line/jobs", JOBS, lease=LEASE_S).consumer().areceive()
-        await job.nack(retryable=False, reason="no paper")
-        assert (await meshfold_queue("ls")).splitlines()[1].split() == ["line/jobs", "a", "0", "1", "0", "1"]
-        assert f"{job.id}  consumers, attempt 1: no paper" in await meshfold_queue("show", "line/jobs")
-        assert json.loads(await meshfold_queue("ls", "--json"))["queues"][0]["dead"] == 1
-        assert (
-            json.loads(await meshfold_queue("show", "line/jobs", "--json"))["dead_letters"][0]["job"]
-            == job.id
-        )
-        await meshfold_queue("redrive", "line/jobs", "--job", "other", code=1)
-        assert json.loads(await meshfold_queue("redrive", "line/jobs", "--json"))["redriven"] == 1
+            await host.purge(WAIT_S)
 
 
 @pytest.mark.slow
@@ -192,7 +171,7 @@ async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -
             snapshot = await parts_of(node).failover.queues.host_of("jobs").snapshot(WAIT_S)
             assert [letter.reason for letter in snapshot.dead_letters] == [reason]
         for name in ("jobs", "unknown"):
-            with pytest.raises(GrantDenied, match="may not see queues"):
+            with pytest.raises(GrantDenied, match="may not see consumers"):
                 await parts_of(blind).requester.ask(
-                    parts_of(a).me.identity, QUEUE_SHOW, ShowQueue(name), WAIT_S
+                    parts_of(a).me.identity, CONSUMER_SHOW, ShowTasks([(name, "queue")]), WAIT_S
                 )

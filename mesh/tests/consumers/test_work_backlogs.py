@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -85,30 +84,6 @@ async def test_an_event_that_fits_no_state_becomes_a_dead_letter(plant: Plant) -
     assert "above 1048576" in (await plant.dead_letters())[0]["reason"]
 
 
-async def test_an_event_that_makes_a_function_raise_can_be_shown_and_redriven(plant: Plant) -> None:
-    broken = {2}
-
-    def check(number: int) -> int:
-        if number in broken:
-            raise ValueError(f"no price for {number}")
-        return number
-
-    plant.mesh.allow_failures("no price")
-    await plant.workers(singleton(doubling(check)))
-    await plant.store([1, 2, 3])
-    await plant.has([2, 6])
-    await plant.mesh.restart("w1")
-    await plant.mesh.advance(2)
-    assert "sums/main has dead letters: 1" in " ".join((await plant.mesh.status()).problems)
-    (letter,) = await plant.dead_letters()
-    assert "ValueError: no price for 2" in letter["reason"]
-    assert (await plant.dead_letters(f"--event {letter['event']}"))[0]["value"] == "2"
-    broken.clear()
-    assert (await plant.mesh.command("work redrive sums --json")).json["redriven"] == 1
-    await plant.has([2, 6, 4])
-    await plant.is_well()
-
-
 async def test_an_event_that_ends_its_process_three_times_alone_becomes_a_dead_letter(plant: Plant) -> None:
     mesh = plant.mesh
     crashes = list[int]()
@@ -182,7 +157,9 @@ def totals(graph: Graph) -> None:
 
 
 @pytest.mark.parametrize("partitions", [0, 2])
-async def test_commands_skip_a_backlog_and_read_it_again(plant: Plant, partitions: int) -> None:
+async def test_a_rewind_and_a_reset_empty_the_state_and_a_skip_keeps_it(
+    plant: Plant, partitions: int
+) -> None:
     mesh = plant.mesh
 
     def declare(node: Any) -> object:
@@ -193,43 +170,24 @@ async def test_commands_skip_a_backlog_and_read_it_again(plant: Plant, partition
     await plant.workers(declare)
     await plant.store([1, 2])
     await plant.has([1, 3])
-    assert (await mesh.command("work rewind sums", check=False)).code == 2
-    assert (await mesh.command("work rewind sums --yes --json")).json["to"] == "first"
+    assert (await mesh.command("consumer rewind sums", check=False)).code == 2
+    await mesh.command("consumer rewind sums --yes")
     await plant.has([1, 3, 1, 3])
-    await mesh.command("work skip sums --yes")
+    await mesh.command("consumer skip sums --to now --yes")
     await plant.store([10])
     await plant.has([1, 3, 1, 3, 13])
-    assert (await mesh.command("work reset sums --yes --json")).json["work"] == "sums"
+    await mesh.command("consumer reset sums --yes")
     await plant.has([1, 3, 1, 3, 13, 1, 3, 13])
-    assert {task["behind"] for task in (await mesh.command("work ls --json")).json["tasks"]} == {0}
-    await mesh.stop("w1")
-    await plant.store(range(5))
-    await mesh.advance(5)
-    listing = await mesh.command("work ls", check=False)
-    assert "no node runs it; events that it is behind: at most 5" in listing.out
 
 
-async def test_a_rewind_never_moves_forward_and_replaces_dead_letters(plant: Plant) -> None:
-    mesh = plant.mesh
-    mesh.allow_failures("ZeroDivisionError")
-    broken = {2}
-
-    def check(number: int) -> int:
-        time.sleep(1)
-        return 1 // 0 if number in broken else number
-
-    await plant.workers(singleton(doubling(check)))
-    await plant.store([1, 2, 3])
-    await plant.has([2, 6])
-    broken.clear()
-    await mesh.command("work rewind sums --yes")
-    await plant.has([2, 6, 2, 4, 6])
-    assert not await plant.dead_letters()
-    for number in range(10, 20):
-        await plant.store([number])
-    assert (await mesh.command("work rewind sums --yes --to 2099-01-01T00:00Z", check=False)).code == 2
-    await mesh.command(f"work rewind sums --yes --to {datetime.now(UTC).isoformat()}")
-    await mesh.until(lambda: set(plant.results) >= set(range(20, 40, 2)))
+async def test_the_lag_of_partitions_is_counted_in_events(plant: Plant) -> None:
+    build = doubling(sleeping(lambda number: 0.5))
+    await plant.workers(lambda node: node.pipeline("sums", by=int, partitions=2)(build))
+    await plant.store(range(100))
+    await plant.mesh.advance(5)
+    rows = (await plant.mesh.command("consumer ls --json")).json["consumers"]
+    assert 96 <= sum(row["lag"] for row in rows) + len(plant.results) <= 104 and len(plant.results) < 50
+    plant.mesh.kill("w1")
 
 
 async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter(plant: Plant) -> None:
@@ -247,11 +205,11 @@ async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter(pl
     await plant.store([3])
     await plant.has([1])
     broken.clear()
-    await mesh.command("work redrive sums")
+    await mesh.command("consumer redrive sums")
     await mesh.advance(2)
     (letter,) = await plant.dead_letters()
     assert "after its window had closed" in letter["reason"]
-    assert (await mesh.command("work ls --json")).json["tasks"][0]["counters"]["late"] == 1
+    assert (await mesh.command("consumer ls --json")).json["consumers"][0]["counters"]["late"] == 1
 
 
 async def test_events_that_are_late_for_their_window_are_a_warning_also_after_a_restart(plant: Plant) -> None:
@@ -289,7 +247,7 @@ async def test_events_that_expire_while_the_work_is_off_are_counted_and_shown(pl
     await mesh.restart("w1")
     await plant.has([2, 8])
     await mesh.advance(3)
-    assert (await mesh.command("work ls --json")).json["tasks"][0]["counters"]["missed"] == 2
+    assert (await mesh.command("consumer ls --json")).json["consumers"][0]["missed"] == 2
     assert "expired or were lost before sums/main" in (await mesh.command("status")).out
 
 
@@ -297,8 +255,8 @@ async def test_a_skip_counts_what_it_leaves_out(plant: Plant) -> None:
     await plant.store(range(100))
     await plant.workers(singleton(doubling(sleeping(lambda number: 0.5))))
     await plant.mesh.advance(3)
-    assert 80 < (await plant.mesh.command("work ls --json")).json["tasks"][0]["behind"] < 100
-    skipped = (await plant.mesh.command("work skip sums --yes --json")).json["skipped"]
+    assert 80 < (await plant.mesh.command("consumer ls --json")).json["consumers"][0]["lag"] < 100
+    skipped = (await plant.mesh.command("consumer skip sums --to now --yes --json")).json["skipped"]
     await plant.store([1000])
     await plant.mesh.until(lambda: 2000 in plant.results, within=5)
     assert len(plant.results) - 1 + skipped == 100

@@ -34,6 +34,7 @@ from meshfold.mesh.consumers.queues.settings import QueueSettings
 from meshfold.mesh.protocol.queues import LeaseQuery, Outcome, Settled, SettleQuery
 from msgspec.structs import replace
 
+SHARED = MailboxDescriptor(1024, "mpmc_unique")
 NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), keep="7d")
 MEANS = route("line", "out", "means", schema=Schema.float(), keep="7d")
 TOTALS = route("line", "out", "totals", schema=Schema.int(), keep="7d")
@@ -259,11 +260,11 @@ def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: A
             host.commit()
             host.take_over()
     assert [one.value for one in host.out[TOTALS]] == acked
-    assert host.queue.snapshot("a").dead == 150 - len(acked) > 0
+    assert len(host.graph.dead) == 150 - len(acked) > 0
 
 
 def test_a_silent_consumer_loses_its_jobs_and_a_huge_job_blocks_nothing() -> None:
-    host = Host(queue_spec(QueueSettings.of("test", ALARMS, None, None, None, None)))
+    host = Host(queue_spec(QueueSettings.of("test", ALARMS, SHARED, None, None, None)))
     source = Graph()
     host.queue.take(ALARMS, [source.publish(ALARMS, text) for text in ("x" * 300_000, "small")])
     for attempt, member in enumerate(("dies", "next"), 1):
@@ -274,15 +275,15 @@ def test_a_silent_consumer_loses_its_jobs_and_a_huge_job_blocks_nothing() -> Non
         host.queue.lease(replace(query, incarnation=leased.incarnation, running=[leased.leases[0].ticket]))
         host.commit(7.0)
         host.commit(1.0)
-    assert "lazy payload" in host.queue.snapshot("a").dead_letters[0].reason
-    assert host.queue.redrive("request", None) == 0
+    assert "lazy payload" in host.graph.dead.find()[0].reason
+    assert host.queue.redrive(host.graph.dead.find()) == []
 
 
 @pytest.mark.parametrize(("names", "tickets"), [(2100, 0), (250, 1024)])
 def test_invented_consumers_neither_fill_the_state_nor_evict_the_answers_of_others(
     names: int, tickets: int
 ) -> None:
-    host = Host(queue_spec(QueueSettings.of("test", NUMBERS, None, None, None, None)))
+    host = Host(queue_spec(QueueSettings.of("test", NUMBERS, SHARED, None, None, None)))
     host.queue.take(NUMBERS, [Graph().publish(NUMBERS, 1)])
     query = LeaseQuery("test", "consumers", "honest/one", 1, NUMBERS.schema.id)
     host.queue.join(query)

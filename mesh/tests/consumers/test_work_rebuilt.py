@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
-from meshfold.core import Action, Graph, MailboxDescriptor, Schema, route
+from meshfold.core import Action, Graph, Schema, route
 from meshfold.mesh.member.enrolment import RootLock
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.voter.rebuild import rebuild
@@ -34,8 +35,8 @@ async def work_on(mesh: LocalMesh, name: str, number: int) -> tuple[list[int], l
     async with mesh.node("hub"), worker(mesh, name) as node, mesh.node("panel") as panel:
         node.share(NUMBERS)
         await node.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
-        rules = MailboxDescriptor(4, "mpmc_unique", lease=600.0)
-        async with node.queue("squares", NUMBERS, rules, results=SQUARES, lease=LEASE_S).consumer() as jobs:
+        rules: dict[str, Any] = {"capacity": 4, "job_lease": 600.0}
+        async with node.queue("squares", NUMBERS, **rules, results=SQUARES, lease=LEASE_S).consumer() as jobs:
             node.graph.publish(NUMBERS, number)
             job = await asyncio.wait_for(jobs.areceive(), WAIT_S)
             await job.ack(job.value**2)

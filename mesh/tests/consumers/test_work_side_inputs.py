@@ -109,7 +109,7 @@ async def test_a_rewind_takes_the_input_again(plant: Plant) -> None:
     await plant.store([7], PRICES)
     await plant.workers(version(with_prices=True))
     await plant.mesh.until(lambda: seen)
-    await plant.mesh.command("work rewind sums --yes")
+    await plant.mesh.command("consumer rewind sums --yes")
     await plant.mesh.until(lambda: seen == [7, 7])
 
 

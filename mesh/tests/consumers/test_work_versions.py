@@ -222,6 +222,6 @@ async def test_an_event_of_a_newer_schema_waits_for_its_program_or_for_the_rollb
     await plant.has([2, 6])
     (letter,) = await plant.dead_letters()
     assert (await plant.dead_letters(f"--event {letter['event']}"))[0]["value"] == "'two'"
-    assert (await mesh.command(f"work redrive sums --event {letter['event']}", check=False)).code == 1
-    assert (await mesh.command("work discard sums --yes --json")).json["discarded"] == 1
+    assert (await mesh.command(f"consumer redrive sums --event {letter['event']}", check=False)).code == 1
+    assert (await mesh.command("consumer discard sums --yes --json")).json["discarded"] == 1
     await plant.is_well()

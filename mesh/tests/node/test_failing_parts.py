@@ -202,8 +202,7 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
         # The graph keeps it, or it would detach.
         vars(node.graph)["unread"] = node.graph.stream(live, capacity=8, overflow="block")
         queue = node.queue(f"line/work{next(NUMBERS)}", stored[0], lease=LEASE_S)
-        assert queue.work is not None
-        works = [queue.work, *(work_on(node) for _ in range(2 * COPIES))]
+        works = [queue, *(work_on(node) for _ in range(2 * COPIES))]
         bridges = [
             node.share(LEVEL),
             node.read(live),

@@ -41,7 +41,7 @@ async def send(node: mf.Node, route: mf.Route[int], *values: int) -> None:
 def handle(node: mf.Node, route: mf.Route[int]) -> Seen:
     seen: Seen = []
 
-    @node.on(route)
+    @node.on(route, name="collect/{route}")
     async def note(event: mf.Event[int]) -> None:
         if event.value < 0:
             raise mf.Rejected("negative")
@@ -122,15 +122,15 @@ async def test_a_handler_resumes_and_redrives_over_all_vehicles(simulated_mesh: 
     tracker = await simulated_mesh.restart("tracker")
     again: Seen = []
 
-    @tracker.on(STORED)
+    @tracker.on(STORED, name="collect/{route}")
     async def note(event: mf.Event[int]) -> None:
         again.append((event.key, event.value))
 
     await simulated_mesh.advance(5)
     assert sorted(again) == [("truck", 4), ("van", 3)]
     assert note.counters["dead_letters"] == 1
-    assert STORED.text in (await simulated_mesh.command("reader ls", check=False)).out
-    await simulated_mesh.command(f"reader redrive tracker note --route {STORED.text}")
+    assert STORED.text in (await simulated_mesh.command("consumer ls --json", check=False)).out
+    await simulated_mesh.command(f"consumer redrive {note.name}")
     await simulated_mesh.until(lambda: ("truck", -1) in again)
 
 

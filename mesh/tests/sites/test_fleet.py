@@ -39,7 +39,7 @@ async def fleet(
 def handled(node: mf.Node, r: mf.Route[Any]) -> list[Event[Any]]:
     events: list[Event[Any]] = []
 
-    @node.on(r)
+    @node.on(r, name="note/{route}")
     def note(event: Event[Any]) -> None:
         events.append(event)
 

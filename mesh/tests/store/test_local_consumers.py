@@ -13,6 +13,7 @@ import pytest
 from meshfold.core import Event, Route, route
 from meshfold.core.ports.connectors import Setup
 from meshfold.mesh import Node
+from meshfold.mesh.consumers.handlers.handler_runner import HandlerRunner
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.store import Follower, Origin, Position, Sections
 from meshfold.mesh.store.entry import EntryHeader
@@ -28,6 +29,11 @@ ORDERS = route("office/line/orders", int, keep="1d")
 
 def handle(node: Node, values: list[Any], of: Route[Any] = READINGS, name: str = "sum") -> Any:
     return node.on(of, name=name)(lambda value: values.append(value))
+
+
+def passed_and_missed(node: Node) -> list[tuple[int | None, int]]:
+    tasks = [runner.progress(runner.position()) for runner in parts_of(node).failover.runners()]
+    return [(progress.inputs[0].events, progress.missed) for progress in tasks]
 
 
 async def inside(node: Node, work: Coroutine[Any, Any, T]) -> T:
@@ -103,9 +109,7 @@ async def test_a_handler_and_a_sink_get_each_event_once_across_offline_restarts_
     assert handled == rows.values == list(range(12))
     assert not (await mesh.status()).problems
     await mesh.check_accounting()
-    for reader in parts_of(edge).store.routes._named_readers():
-        progress = reader.cursor.note().progress
-        assert (progress.passed, progress.missed) == (12, 0)
+    assert passed_and_missed(edge) == [(12, 0), (12, 0)]
 
 
 async def test_rows_are_read_after_the_grace_period_with_their_old_schema(
@@ -160,8 +164,7 @@ async def test_an_unfinished_event_comes_again_without_the_broker(simulated_mesh
     await mesh.restart("broker")
     await mesh.advance(20)
     assert handled == list(range(1, 9))
-    (reader,) = parts_of(edge).store.routes._named_readers()
-    assert (reader.cursor.note().progress.passed, reader.cursor.note().progress.missed) == (8, 0)
+    assert passed_and_missed(edge) == [(8, 0)]
 
 
 async def test_shredded_rows_are_counted_and_not_read(simulated_mesh: SimulatedMesh) -> None:
@@ -307,15 +310,16 @@ async def test_a_second_writer_and_a_rewind(simulated_mesh: SimulatedMesh) -> No
     await spare.publish(READINGS, 4, until="durable")
     await edge.publish(READINGS, 3)
     await mesh.advance(10)
-    (reader,) = parts_of(edge).store.routes._named_readers()
+    (runner,) = parts_of(edge).failover.runners()
     assert handled == [1, 2, 3]
-    assert (reader.read_until_s or 0) < reader._loop.time() - 9
+    assert isinstance(runner, HandlerRunner) and (follower := runner._inputs.follower) is not None
+    assert (follower.read_until_s or 0) < parts_of(edge).store.routes._scope.loop.time() - 9
     cut.end()
     await mesh.advance(20)
     assert handled == [1, 2, 3, 4]
-    await mesh.command("reader rewind edge sum --yes")
+    await mesh.command("consumer rewind sum --yes")
     await mesh.advance(10)
-    assert handled[4:] == [1, 2, 4, 3] and reader.cursor.note().progress.passed == 4
+    assert handled[4:] == [1, 2, 4, 3] and passed_and_missed(edge) == [(4, 0)]
 
 
 async def test_a_stream_gets_its_own_nodes_events_without_the_broker(simulated_mesh: SimulatedMesh) -> None:

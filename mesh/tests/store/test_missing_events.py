@@ -79,8 +79,8 @@ async def test_a_position_forgets_earlier_runs_and_still_knows_their_events(
     for number in range(runs):
         shared = await run_producer(mesh, [number])
     await shared.reached("stored")
-    note = await parts_of(office).store.routes.committer.store.note(f"reader/{COUNTS.address}/billing")
-    assert note is not None
+    (runner,) = parts_of(office).failover.runners()
+    note = runner.saved_position().encode()
     assert sum(event.incarnation in note for event in events) == RUNS_MAX
 
     mesh.wipe_broker()

@@ -6,11 +6,12 @@ import itertools
 from typing import Any
 
 import meshfold as mf
+import msgspec
 import pytest
 from meshfold.core.errors import FrameRejected, SchemaMismatch, TooLarge
 from meshfold.core.schema.codec import canonical
 from meshfold.mesh.base.converters import DESCRIPTION_BYTES_MAX
-from meshfold.mesh.protocol.readers import READER_NOTE, NotedProgress, NoteReader
+from meshfold.mesh.protocol.consumers import CONSUMER_REGISTER, InputCount, RegisterTask, TaskProgress
 from meshfold.mesh.protocol.store import DURABLE_DECLARE, DURABLE_STATE, AskState, Declare, WantedRetention
 from meshfold.mesh.voter.store import record_quotas
 from meshfold.testing import SimulatedMesh
@@ -56,6 +57,11 @@ async def fill(node: mf.Node, family: str, descriptor: dict[str, Any]) -> int:
     raise AssertionError("no route was refused")
 
 
+async def register(node: mf.Node, name: str, route: str, passed: int = 0) -> None:
+    progress = msgspec.msgpack.encode(TaskProgress([InputCount(address(route), "", passed)]))
+    await node.query(CONSUMER_REGISTER, RegisterTask(name, "main", "handler", 0, progress))
+
+
 async def replicas_of_guest(mesh: SimulatedMesh) -> tuple[mf.Node, mf.Node]:
     await mesh.start("guest")
     await mesh.stop("guest")
@@ -74,7 +80,6 @@ async def test_a_member_at_its_quota_is_refused_alone_and_keeps_what_it_has(
     routes = await fill(first, "guest/large", large)
     assert 0 < routes * len(canonical(large)) < QUOTA_BYTES
     await fill(first, "guest/small", choice(1))
-    note = NoteReader(address("guest/large/r0"), "reader", NotedProgress("at_least_once"))
 
     await mesh.restart("hub")
     await mesh.advance(10)
@@ -86,7 +91,7 @@ async def test_a_member_at_its_quota_is_refused_alone_and_keeps_what_it_has(
         await declare(first, "guest/large/r0", choice(1000, version=2))
     with pytest.raises(TooLarge):
         for number in range(10):
-            await second.query(READER_NOTE, NoteReader(note.route, f"reader-{number}", note.progress))
+            await register(second, f"reader-{number}", "guest/large/r0")
     with pytest.raises(TooLarge):
         await declare(second, "guest/large/r0", large)
 
@@ -116,8 +121,7 @@ async def test_a_member_with_its_replicas_gets_half_of_the_routes_and_readers_th
     names = (f"reader-{number}" for number in itertools.count())
 
     async def note(node: mf.Node, name: str, passed: int = 0) -> None:
-        progress = NotedProgress("at_least_once", passed=passed)
-        await node.query(READER_NOTE, NoteReader(address("guest/first/r0"), name, progress))
+        await register(node, name, "guest/first/r0", passed)
 
     await note(first, "kept")
     await note(second, next(names))

@@ -6,7 +6,7 @@ from typing import Any
 
 from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.link_summary import LinkSummary
-from meshfold.mesh.protocol.report import DiskSpace, MemberRow, Report, VoterReport
+from meshfold.mesh.protocol.report import DiskSpace, MemberRow, Report, TaskRow, VoterReport
 from meshfold.mesh.protocol.route_rows import BridgeRow, FlowRow, Latencies, QueueRow, Rows
 from msgspec.structs import replace
 
@@ -81,6 +81,7 @@ WELL = Report(
     voter=VoterReport([CONTROL], has_elections=True),
     links=[LinkSummary(site="oslo", state="current")],
     rows=Rows(bridges=[BRIDGE], queues=[QUEUE]),
+    work=[TaskRow("edge/line/orders", "save", "main", {"missed": 0}, {"dead_letters": 0}, "handler", False)],
 )
 
 

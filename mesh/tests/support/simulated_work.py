@@ -71,8 +71,8 @@ class Plant:
         assert self.results == results
 
     async def dead_letters(self, options: str = "") -> list[dict[str, str]]:
-        shown = await self.mesh.command(f"work show sums --json {options}")
-        return [letter for task in shown.json["tasks"] for letter in task["dead_letters"]]
+        shown = await self.mesh.command(f"consumer show sums --json {options}")
+        return [letter for task in shown.json["consumers"] for letter in task["dead_letters"]]
 
     async def is_well(self) -> None:
         await self.mesh.advance(10)

@@ -103,6 +103,7 @@ FIRES = [
     ("LosesEvents", "meshfold_queue_dropped_total", "0x15 1x9"),
     # The first loss happens before the first scrape.
     ("LosesEvents", "meshfold_route_dropped_total", "_x15 1225x9"),
+    ("ConsumerMissesEvents", 'meshfold_consumer_events_total{what="missed"}', "0x15 3x9"),
     ("SlowReader", "meshfold_queue_depth", "5x9 2000x15"),
     ("RejectsFrames", "meshfold_rejected_total", "0x15 3x9"),
     ("RejectsFrames", "meshfold_rejected_total", "_x15 3x9"),

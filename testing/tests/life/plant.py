@@ -280,9 +280,9 @@ class Plant:
     async def look_at_dead_letters(self) -> None:
         if QUEUE not in self.history.consumers:
             return
-        shown = await self.mesh.command(f"queue show {QUEUE} --json", check=False)
-        for letter in shown.json["dead_letters"] if shown.code == 0 else ():
-            number = self.world.numbers[letter["job"]]
+        shown = await self.mesh.command(f"consumer show {QUEUE} --json", check=False)
+        for letter in shown.json["consumers"][0]["dead_letters"] if shown.code == 0 else ():
+            number = self.world.numbers[letter["event"]]
             self.history.dead_letters.append(DeadLetter(self.mesh.elapsed_s, QUEUE, number, letter["reason"]))
 
     async def discard_dead_letters(self) -> None:
@@ -290,15 +290,15 @@ class Plant:
         for work in (SUMMARIES, TOTALS):
             if work not in self.history.consumers:
                 continue
-            shown = await self.mesh.command(f"work show {work} --json")
-            for letter in (letter for task in shown.json["tasks"] for letter in task["dead_letters"]):
+            shown = await self.mesh.command(f"consumer show {work} --json")
+            for letter in (letter for task in shown.json["consumers"] for letter in task["dead_letters"]):
                 number = self.world.numbers[letter["event"]]
                 self.history.dead_letters.append(
                     DeadLetter(self.mesh.elapsed_s, work, number, letter["reason"])
                 )
-            await self.mesh.command(f"work discard {work} --yes")
+            await self.mesh.command(f"consumer discard {work} --yes")
         if QUEUE in self.history.consumers:
-            await self.mesh.command(f"queue purge {QUEUE} --dead --yes")
+            await self.mesh.command(f"consumer discard {QUEUE} --yes")
 
     async def look_at_store(self) -> None:
         """Note which readings a new reader gets. The gateways have as long to refill the store as any part has to catch up."""

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from meshfold.consensus import Lease
-from meshfold.core import Graph, MailboxDescriptor, Retry, key
+from meshfold.core import Graph, Retry, key
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Consumer, Node, WorkQueue
@@ -79,9 +79,16 @@ class Worker:
             )
             self._works.append(declare(self._totals))
         if QUEUE in parts:
-            queue = node.queue(QUEUE, self._readings, self._rules(), results=results_of(QUEUE), **options)
-            assert queue.work is not None
-            self._works.append(queue.work)
+            queue = node.queue(
+                QUEUE,
+                self._readings,
+                retry=Retry(JOB_RETRIES, backoff=self._release.backoff_s, factor=1),
+                ordering_policy="unordered",
+                job_lease=JOB_LEASE_S,
+                results=results_of(QUEUE),
+                **options,
+            )
+            self._works.append(queue)
             loops.append(partial(self._do_jobs, queue))
         if CONTROL in parts:
             loops.append(self._control)
@@ -130,15 +137,6 @@ class Worker:
         totals.into(UNJOINED, name="totals")
         graph.pipe(UNJOINED).lookup_join(LIMITS, _with_limit, missing="none").into(
             results_of(TOTALS), name="join"
-        )
-
-    def _rules(self) -> MailboxDescriptor:
-        return MailboxDescriptor(
-            capacity=1024,
-            delivery_mode="mpmc_unique",
-            ordering_policy="unordered",
-            lease=JOB_LEASE_S,
-            retry=Retry(JOB_RETRIES, backoff=self._release.backoff_s, factor=1),
         )
 
     async def _do_jobs(self, queue: WorkQueue[Reading]) -> None:

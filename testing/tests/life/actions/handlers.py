@@ -93,7 +93,7 @@ async def dead_letters_fill_up(plant: Plant, dice: Random) -> None:
         with plant.trouble("dead-letter store is full", shows=SUMMARIES):
             await until_it_shows(plant)
         plant.world.function_raises = False
-        await plant.mesh.command(f"work redrive {SUMMARIES}")
+        await plant.mesh.command(f"consumer redrive {SUMMARIES}")
 
 
 async def work_is_slow_to_start(plant: Plant, dice: Random) -> None:
@@ -111,7 +111,7 @@ async def jobs_fail(plant: Plant, dice: Random) -> None:
         await a_moment(plant, dice)
         service.down = False
         await plant.look_at_dead_letters()
-        await plant.mesh.command(f"queue redrive {QUEUE}")
+        await plant.mesh.command(f"consumer redrive {QUEUE}")
         # From now on they have to be handled.
         plant.history.dead_letters.clear()
 
@@ -122,7 +122,7 @@ async def jobs_fail_unnoticed(plant: Plant, dice: Random) -> None:
         service.down = True
         await until_it_shows(plant)
         service.down = False
-        await plant.mesh.command(f"queue redrive {QUEUE}")
+        await plant.mesh.command(f"consumer redrive {QUEUE}")
 
 
 async def job_waits_for_its_backoff(plant: Plant, dice: Random) -> None:
@@ -191,7 +191,7 @@ async def event_too_large_for_a_job(plant: Plant, dice: Random) -> None:
         await burst(plant, dice, 1, photo_bytes=300_000)
         await until_it_shows(plant)
         await plant.look_at_dead_letters()
-        await plant.mesh.command(f"queue purge {QUEUE} --dead --yes")
+        await plant.mesh.command(f"consumer discard {QUEUE} --yes")
 
 
 async def event_too_large_for_a_state(plant: Plant, dice: Random) -> None:
@@ -241,7 +241,7 @@ async def _overflow_the_store(plant: Plant, dice: Random) -> None:
 
 async def _take_note_of_the_loss(plant: Plant) -> None:
     """`status` tells of expired events until the operator restarts their reader."""
-    with plant.trouble("events have expired", shows="expired"):
+    with plant.trouble("events have expired", shows="expired", warns=True):
         await until_it_shows(plant)
         await plant.restart(OFFICE)
 

@@ -118,7 +118,7 @@ async def new_field_at_a_producer_first(plant: Plant, dice: Random) -> None:
         await plant.mesh.until(lambda: plant.history.counted(TABLE, "dead_letter"))
         await plant.deploy(OFFICE, schema="noted")
         await plant.mesh.advance(TICK_S)
-        await plant.mesh.command(f"reader redrive {OFFICE} {TABLE}")
+        await plant.mesh.command(f"consumer redrive {TABLE}")
         await plant.mesh.advance(2 * TICK_S)
         await plant.deploy(OFFICE, schema=plant.release.schema)
 

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from meshfold.connectors.conformance.peers import SinkPeer, SourcePeer
 from meshfold.core import Event, Route, route
 from meshfold.core.ports.connectors import Sink, Source
-from meshfold.mesh import Bridge, LocalMesh, Node
+from meshfold.mesh import Bridge, Consumer, LocalMesh, Node
 
 __all__ = ("NUMBERS", "RESULTS", "SLOW_S", "WAIT_S", "Bench", "declare", "run_trial", "until")
 
@@ -40,7 +40,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.05)
 
 
-def declare(node: Node, connector: Source | Sink) -> Bridge:
+def declare(node: Node, connector: Source | Sink) -> Bridge | Consumer:
     """Let a node run the connector under test."""
     if isinstance(connector, Source):
         return node.source("tested", connector, into=NUMBERS)
@@ -70,11 +70,11 @@ class Bench:
         async def collect(batch: list[Event[Any]]) -> None:
             events.extend(batch)
 
-        self.hub.on(of, batch=4096)(collect)
+        self.hub.on(of, batch=4096, name="collect/{route}")(collect)
         return events
 
     @contextlib.asynccontextmanager
-    async def gateway(self, connector: Source | Sink) -> AsyncGenerator[tuple[Node, Bridge]]:
+    async def gateway(self, connector: Source | Sink) -> AsyncGenerator[tuple[Node, Bridge | Consumer]]:
         """Run a connector on the node `gateway` in this process."""
         async with self.mesh.node("gateway") as node:
             yield node, declare(node, connector)

@@ -113,6 +113,10 @@ class SinkEntry(_Entry, frozen=True, kw_only=True):
     use: str
     of: str
     config: dict[str, Any] = {}
+    #: the number of retries, or the arguments of `Retry`
+    retry: int | dict[str, Any] | None = None
+    #: `first`, `last`, or a time with its zone, as in ISO 8601
+    since: str | None = None
     failover: bool = False
     batch: int | None = None
     linger: str | float | None = None

@@ -5,15 +5,17 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 from meshfold.connectors.catalog import Kind, extra_of, find_class
 from meshfold.connectors.endpoint import Reach
 from meshfold.connectors.gateway.arguments import Arguments
 from meshfold.connectors.gateway.document import SinkEntry, SourceEntry, read_document
 from meshfold.connectors.gateway.named_files import NamedFiles
-from meshfold.core import Graph, Route, WriteBinding
+from meshfold.core import Graph, Retry, Route, WriteBinding
 from meshfold.core.actors import Effects, Network
 from meshfold.core.actors.files.loader import Loader, PackSource
 from meshfold.core.actors.files.syntax import located
@@ -148,6 +150,10 @@ class Plan:
                 *path_parts([address]), schema=route.schema, acknowledged=True
             )
             self._require_free(options["setpoints"], address)
+        if "retry" in options:
+            options["retry"] = _retry_of(options["retry"])
+        if options.get("since", "first") not in ("first", "last"):
+            options["since"] = _time_of(options["since"])
         if kind == "source":
             checked = SourceOptions.of(name, connector, route, **options)
             checked.require_own_tags(self._sources)
@@ -278,11 +284,28 @@ class Plan:
         owned = [route.text for route in (*self.written.values(), *self._beside_sources())]
         owned += [entry.setpoints for entry in self.document.sources.values() if entry.setpoints]
         read = [*self.read, *(planned.route for planned in connectors.values() if planned.kind == "sink")]
+        with_failover = [name for name, planned in connectors.items() if planned.options["failover"]]
         rules = {
             "publishes": owned,
             "reads": [route.text for route in read],
-            "leads": [
-                election_of(name) for name, planned in connectors.items() if planned.options["failover"]
-            ],
+            "leads": [election_of(name) for name in with_failover if connectors[name].kind == "source"],
+            "runs": [name for name in with_failover if connectors[name].kind == "sink"],
         }
         return {key: sorted(set(texts)) for key, texts in rules.items() if texts}
+
+
+def _time_of(since: str) -> datetime:
+    try:
+        return datetime.fromisoformat(since)
+    except ValueError:
+        fix = 'write "first", "last", or a time such as "2030-01-01T08:00Z"'
+        raise WiringError(f"since = {since!r:.100} is not valid", fix=fix, item="since") from None
+
+
+def _retry_of(given: int | dict[str, Any]) -> Retry:
+    try:
+        return Retry(given) if isinstance(given, int) else msgspec.convert({"kind": "retry"} | given, Retry)
+    except msgspec.ValidationError as error:
+        raise WiringError(
+            f"retry is not valid: {error}", fix="write retry = 5, or retry = { times = 5 }", item="retry"
+        ) from None

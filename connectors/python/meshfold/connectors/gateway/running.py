@@ -27,7 +27,7 @@ from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError, SchemaMismatch, TransportTimeout, WiringError
 from meshfold.core.logs import get_logger
 from meshfold.core.model.problems import Problems
-from meshfold.mesh import Bridge, Node
+from meshfold.mesh import Bridge, Consumer, Node
 
 __all__ = ("Gateway",)
 
@@ -82,7 +82,7 @@ class _Installation:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._actors = contextlib.AsyncExitStack()
-        self._connectors: dict[str, tuple[Planned, Bridge]] = {}
+        self._connectors: dict[str, tuple[Planned, Bridge | Consumer]] = {}
 
     async def start(self, plan: Plan) -> None:
         """Start a plan. After an error, none of its actors and connectors runs."""
@@ -137,6 +137,7 @@ class _Installation:
         for name, planned in plan.connectors.items():
             if name in self._connectors:
                 continue
+            run: Bridge | Consumer
             if planned.kind == "source":
                 run = self._node.source(name, planned.connector, into=planned.route, **planned.options)
             else:

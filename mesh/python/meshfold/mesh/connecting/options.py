@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from meshfold.core import Route, WriteBinding
+from meshfold.consensus import LEASE_S
+from meshfold.core import Retry, Route, WriteBinding
 from meshfold.core.durations import Duration, positive_ns, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.route import check_route
 from meshfold.core.ports.connectors import Sink, Source, TakesSetpoints
 from meshfold.mesh.connecting.side_routes import quality_route
+from meshfold.mesh.consumers.options import ConsumerOptions, Since
 from meshfold.mesh.live.handler_spec import HandlerSpec
 
 __all__ = ("SinkOptions", "SourceOptions", "election_of")
@@ -23,7 +25,7 @@ LINGER_S_MAX: Final = 60.0
 
 
 def election_of(name: str) -> str:
-    """Return the name of the election of a source or a sink with failover."""
+    """Return the name of the election of a source with failover."""
     return f"connectors/{name}"
 
 
@@ -96,11 +98,10 @@ class SourceOptions:
 class SinkOptions:
     """The checked arguments of `Node.sink`."""
 
-    name: str
+    consumer: ConsumerOptions
     route: Route[Any]
-    failover: bool
-    batch: int
-    linger_s: float
+    #: how its writes are called. A run replaces the function
+    calls: HandlerSpec
     timeout_s: float
 
     @classmethod
@@ -110,7 +111,10 @@ class SinkOptions:
         sink: object,
         of: Route[Any],
         *,
+        retry: Retry | None = None,
+        since: Since = None,
         failover: bool = False,
+        lease: Duration = LEASE_S,
         batch: int | None = None,
         linger: Duration | None = None,
         timeout: Duration = "30s",
@@ -119,8 +123,9 @@ class SinkOptions:
         _check(name, sink, Sink, of)
         batch = getattr(sink, "batch", 1000) if batch is None else batch
         linger = getattr(sink, "linger", "100ms") if linger is None else linger
-        spec = HandlerSpec.of(len, name, 1, None, batch, linger)
-        return cls(name, of, failover, spec.batch or 1, spec.linger_s, positive_ns(timeout, "timeout") / 1e9)
+        calls = replace(HandlerSpec.of(len, name, 1, retry, batch, linger), is_async=True, takes_events=True)
+        consumer = ConsumerOptions.of(name, retry=calls.retry, since=since, failover=failover, lease=lease)
+        return cls(consumer, of, calls, positive_ns(timeout, "timeout") / 1e9)
 
 
 def _check(name: object, connector: object, kind: type, route: Route[Any]) -> None:

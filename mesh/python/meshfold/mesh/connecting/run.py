@@ -1,4 +1,4 @@
-"""`ConnectorRun`: what running a source and a sink have in common. It connects again and again, with failover under a lease.
+"""`ConnectorRun`: connects a source again and again, with failover under a lease.
 
 Invariants
 - Each `open` of the connector is followed by one `close`.
@@ -23,7 +23,7 @@ from meshfold.mesh.live import Bridge
 from meshfold.mesh.protocol.report import ConnectorRow
 from meshfold.mesh.rpc.election import Election
 
-__all__ = ("OPEN_S", "ConnectorRun")
+__all__ = ("BACKOFF", "CLOSE_S", "OPEN_S", "ConnectorRun", "client_name", "is_cancelled")
 
 #: The pauses between two attempts to connect.
 BACKOFF: Final = Backoff(0.2, 10.0)
@@ -51,7 +51,7 @@ class ConnectorRun(Bridge):
         super().__init__(route, parent, f"the {kind} {name}")
         self.kind: Literal["source", "sink"] = kind
         self.name = name
-        self._client = f"meshfold-{name}" if election is not None else f"meshfold-{node}-{name}"
+        self._client = client_name(node, name, failover=election is not None)
         self._election = election
         self._tally: Counter[str] = Counter()
         self._phase: Literal["connecting", "connected", "standby"] = "connecting"
@@ -92,13 +92,13 @@ class ConnectorRun(Bridge):
         try:
             await use()
         except Exception as error:  # noqa: BLE001 - each library has errors of its own
-            if _is_cancelled():
+            if is_cancelled():
                 # Some libraries turn a cancellation into an error.
                 raise asyncio.CancelledError from None
             self._disconnected(setup.describe(error))
             self._scope.note_exception(self._what, error, setup.redact)
         except asyncio.CancelledError:
-            if _is_cancelled():
+            if is_cancelled():
                 raise
             self._disconnected("it has waited for something that was cancelled")
         finally:
@@ -133,7 +133,7 @@ class ConnectorRun(Bridge):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """See `Node.source` and `Node.sink`."""
+        """See `Node.source`."""
         return Counter(self._tally)
 
     def row(self) -> ConnectorRow:
@@ -148,6 +148,12 @@ class ConnectorRun(Bridge):
         )
 
 
-def _is_cancelled() -> bool:
+def client_name(node: str, connector: str, *, failover: bool) -> str:
+    """Return the name under which a connector connects to its peer. With failover it is the same on all nodes."""
+    return f"meshfold-{connector}" if failover else f"meshfold-{node}-{connector}"
+
+
+def is_cancelled() -> bool:
+    """Return whether the running task is being cancelled."""
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0

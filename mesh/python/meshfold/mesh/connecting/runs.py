@@ -14,15 +14,15 @@ from meshfold.core.ports.connectors import Sink, Source
 from meshfold.mesh.connecting.options import SinkOptions, SourceOptions, election_of
 from meshfold.mesh.connecting.run import ConnectorRun
 from meshfold.mesh.connecting.side_routes import quality_route, refused_route
-from meshfold.mesh.connecting.sink_run import SinkRun
+from meshfold.mesh.connecting.sink_run import SinkDefinition
 from meshfold.mesh.connecting.source_run import SourceRun
+from meshfold.mesh.consumers.consumer import Consumer
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.report import ConnectorRow
 from meshfold.mesh.rpc.election import Election
 from meshfold.mesh.rpc.write_server import WriteServer
-from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.routes import DurableRoutes
 
 __all__ = ("ConnectorRuns",)
@@ -59,10 +59,14 @@ class ConnectorRuns:
         self._write_servers = write_servers
         self._election = election
         self._runs: dict[str, ConnectorRun] = {}
+        self._sinks: dict[str, tuple[Consumer, SinkDefinition]] = {}
 
     def rows(self) -> list[ConnectorRow]:
         """Return the open connectors for the node's report."""
-        return [run.row() for run in list(self._runs.values()) if run.state != "closed"]
+        sources = [run.row() for run in list(self._runs.values()) if run.state != "closed"]
+        return sources + [
+            task.row() for consumer, task in list(self._sinks.values()) if consumer.state != "closed"
+        ]
 
     def source(self, source: Source, options: SourceOptions) -> Bridge:
         """Start a source. Raises as `Node.source`."""
@@ -92,24 +96,24 @@ class ConnectorRuns:
         scope.defer(self._share(requests).close)
         return self._write_servers[requests.address]
 
-    def sink(self, sink: Sink, options: SinkOptions) -> Bridge:
-        """Start a sink. Raises as `Node.sink`."""
-        self._require_free(options.name)
-        self._trust.require(Action.META_READ, options.route)
-        reading = ReadOptions("at_least_once", options.name, None)
-        self._routes.require_free_name(options.route, reading)
-        election = self._election(election_of(options.name)) if options.failover else None
-        run = SinkRun(self._me.name, self._scope, self._routes, sink, options, election)
-        self._routes.reserve_name(options.route, reading, run)
-        return self._start(run)
+    def sink(self, sink: Sink, options: SinkOptions, start: Callable[[SinkDefinition], Consumer]) -> Consumer:
+        """Start a sink. Raises as `Node.sink`.
+
+        :param start: runs it as a consumer
+        """
+        self._require_free(options.consumer.name)
+        task = SinkDefinition(sink, options)
+        consumer = start(task)
+        self._sinks[consumer.name] = consumer, task
+        return consumer
 
     def _require_free(self, name: str) -> None:
         self._runs = {known: run for known, run in self._runs.items() if run.state != "closed"}
-        if name in self._runs:
-            raise WiringError(
-                f"there is a {self._runs[name].kind} {name} already", fix="use another name", item="name"
-            )
-        if len(self._runs) >= CONNECTORS_MAX:
+        self._sinks = {known: sink for known, sink in self._sinks.items() if sink[0].state != "closed"}
+        if name in self._runs or name in self._sinks:
+            kind = "source" if name in self._runs else "sink"
+            raise WiringError(f"there is a {kind} {name} already", fix="use another name", item="name")
+        if len(self._runs) + len(self._sinks) >= CONNECTORS_MAX:
             raise WiringError(f"a node has at most {CONNECTORS_MAX} sources and sinks", item="name")
 
     def _start(self, run: ConnectorRun) -> Bridge:

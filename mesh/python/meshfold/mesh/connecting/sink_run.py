@@ -1,100 +1,252 @@
-"""`SinkRun`: gives a sink the stored events of a route. Each connection has a reader of its own.
+"""`SinkRunner`: a handler whose function writes to a peer. The peer may store the offset with the events, and then says where to begin.
 
-So after a failure no event waits in memory. The next reader begins where the peer says that it is, also if that is earlier, as after
-the restore of a backup.
+Invariants
+- An offset that the peer gets has passed only events that are written, are in the same call, or are dead letters in a checkpoint.
+- The offset of the peer wins, unless the checkpoint knows it and is newer. That includes an earlier one, as after the restore of a backup.
+- A failed write is an attempt only if the peer can be connected right after it, and does not have the events.
+- Each `open` of the sink is followed by one `close`. No message has its secrets.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from functools import partial
-from typing import Any, Final
+import contextlib
+import dataclasses
+import errno
+import hashlib
+from collections import Counter
+from collections.abc import Awaitable, Sequence
+from typing import Any, Final, Literal, NoReturn, TypeVar
 
-from meshfold.core import Event
+from meshfold.core import Event, SystemClock
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import Rejected
 from meshfold.core.ports.connectors import Setup, Sink
 from meshfold.mesh.connecting.options import SinkOptions
-from meshfold.mesh.connecting.run import OPEN_S, ConnectorRun
+from meshfold.mesh.connecting.run import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
+from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold.mesh.consumers.handlers.handler_inputs import StoredTicket
+from meshfold.mesh.consumers.handlers.handler_runner import HandlerDefinition, HandlerRunner, Ticket
+from meshfold.mesh.consumers.runner import RunContext
+from meshfold.mesh.live.handler_calls import HandlerCalls
 from meshfold.mesh.live.handler_spec import HandlerSpec
-from meshfold.mesh.rpc.election import Election
-from meshfold.mesh.store.options import ReadOptions
-from meshfold.mesh.store.position import Position
-from meshfold.mesh.store.routes import DurableRoutes
-from meshfold.mesh.store.sink_read import SinkRead
+from meshfold.mesh.protocol.consumers import CommandResult, ConsumerCommand
+from meshfold.mesh.protocol.report import ConnectorRow
+from meshfold.mesh.store import Position
 
-__all__ = ("SinkRun",)
+__all__ = ("SinkDefinition",)
 
-#: Seconds between two looks whether a sink that has failed has nothing left to write.
-LOOK_S: Final = 1.0
+T = TypeVar("T")
+
+#: After a rewind or a reset, no offset of the peer counts.
+_END_OF_TIME_NS: Final = 2**63 - 1
 
 
-class SinkRun(ConnectorRun):
+def _digest(stored: bytes) -> bytes:
+    return hashlib.sha256(stored).digest()[:16]
+
+
+class SinkDefinition(HandlerDefinition):
     """See `Node.sink`."""
 
-    def __init__(
-        self,
-        node: str,
-        parent: Scope,
-        routes: DurableRoutes,
-        sink: Sink,
-        options: SinkOptions,
-        election: Election | None,
-    ) -> None:
-        super().__init__(parent, "sink", options.name, node, options.route, election)
-        self._routes = routes
-        self._sink = sink
-        self._options = options
-        self._reader: SinkRead | None = None
+    kind = "sink"
 
-    async def _work(self) -> None:
+    def __init__(self, sink: Sink, options: SinkOptions) -> None:
+        super().__init__(options.consumer, options.route, options.calls)
+        self.sink = sink
+        self.timeout_s = options.timeout_s
+        #: of this process
+        self.tally = Counter[str]()
+        self.phase: Literal["connecting", "connected", "standby"] = (
+            "standby" if options.consumer.failover else "connecting"
+        )
+        self.worked_ms: int | None = None
+
+    def _create_runner(
+        self, context: RunContext, scope: Scope, checkpoints: Checkpoints, *, has_survived: bool
+    ) -> HandlerRunner:
+        # A sink spends most of its time waiting for its peer, so a crash says nothing about the event that it has.
+        return SinkRunner(context, scope, self, checkpoints)
+
+    def local_counters(self) -> dict[str, Any]:
+        """See `Node.sink`."""
+        return {**super().local_counters(), **self.tally}
+
+    def row(self) -> ConnectorRow:
+        """Return its part of the node's report."""
+        return ConnectorRow(
+            self.name.work, "sink", self.route.text, self.phase, dict(self.tally), self.worked_ms
+        )
+
+
+class _SinkConnection:
+    """The connection of a sink to its peer, in one run."""
+
+    def __init__(self, scope: Scope, node: str, task: SinkDefinition) -> None:
+        self._scope = scope
+        self._task = task
+        self._client = client_name(node, task.name.work, failover=task.options.failover)
+        self._setup = self._new_setup()
+        self._is_open = False
+        self._pauses = BACKOFF.pauses()
+        task.phase = "connecting"
+        scope.defer(self._end)
+
+    def _new_setup(self) -> Setup:
+        return Setup(self._task.name.work, self._client, self._task.route)
+
+    async def connect(self) -> tuple[bytes | None, bool]:
+        """Try until the peer is connected. Return the offset that it has stored, and whether the first attempt has succeeded."""
+        is_first = True
         while True:
-            setup = Setup(self.name, self._client, self.route)
-            await self._connection(setup, partial(self._use, setup), self._sink.close)
-            await self._pause()
-
-    async def _use(self, setup: Setup) -> None:
-        options = self._options
-        async with asyncio.timeout(OPEN_S):
-            stored = await self._sink.open(setup)
-        start = None if stored is None else Position.decode(stored) if stored else Position()
-        failure: asyncio.Future[Exception] = self._loop.create_future()
-        write = partial(self._write, setup, failure)
-        spec = HandlerSpec(write, self.name, True, True, 1, None, options.batch, options.linger_s)
-        async with self._scope.child("reading") as scope:
-            reader = self._reader = self._routes.read_for_sink(
-                scope, self.route, ReadOptions("at_least_once", self.name, None), spec, start
-            )
-            self._connected()
-            raise await first_of(asyncio.shield(failure), self._watch(reader))
-
-    async def _watch(self, reader: SinkRead) -> Exception:
-        """End the problem of an earlier failure if nothing waits. A sink that opens, and fails at each write, keeps it."""
-        while True:
-            await asyncio.sleep(LOOK_S)
-            counters = reader.counters
-            if counters["caught_up"] and not counters["waiting"] or reader.state == "starting":
+            if self._is_open:
+                await self._close()
+                await asyncio.sleep(next(self._pauses))
+            self._setup = self._new_setup()
+            self._is_open = True
+            with contextlib.suppress(OSError):
+                stored = await self._attempt(self._open(), OPEN_S)
+                self._task.phase = "connected"
+                self._task.tally["connections"] += 1
                 self._scope.clear("connection")
+                return stored, is_first
+            is_first = False
 
-    async def _write(
-        self, setup: Setup, failure: asyncio.Future[Exception], events: Sequence[Event[Any]]
-    ) -> None:
-        reader = self._reader
-        assert reader is not None
+    async def _open(self) -> bytes | None:
+        stored = await self._task.sink.open(self._setup)
+        if stored:
+            Position.decode(stored)
+        return stored
+
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
+        """Write events.
+
+        :raises Rejected: as `Sink.write`
+        :raises OSError: for any other failure. Then `connect` again
+        """
+        task = self._task
         try:
-            position = await reader.position_behind(events)
-            async with asyncio.timeout(self._options.timeout_s):
-                await self._sink.write(events, position)
+            await self._attempt(task.sink.write(events, offset), task.timeout_s, may_reject=True)
         except Rejected as error:
-            self._tally["rejected"] += len(events) == 1
-            raise Rejected(setup.describe(error)) from None
-        except Exception as error:  # noqa: BLE001 - `_use` raises it
-            reader.abandon()
-            failure.set_result(error)
-            # The events stay unfinished. Closing the reader cancels this call.
-            await self._loop.create_future()
-        self._tally["written"] += len(events)
-        self._tally["batches"] += 1
-        self._worked()
+            task.tally["rejected"] += len(events) == 1
+            raise Rejected(self._setup.describe(error)) from None
+        task.worked_ms = SystemClock.wall_ns() // 1_000_000
+        self._pauses = BACKOFF.pauses()
+
+    async def _attempt(self, call: Awaitable[T], timeout_s: float, *, may_reject: bool = False) -> T:
+        what = f"the sink {self._task.name.work}"
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await call
+        except Exception as error:
+            if is_cancelled():
+                # Some libraries turn a cancellation into an error.
+                raise asyncio.CancelledError from None
+            if may_reject and isinstance(error, Rejected):
+                raise
+            reason = self._setup.describe(error)
+            self._scope.note_exception(what, error, self._setup.redact)
+        except asyncio.CancelledError:
+            if is_cancelled():
+                raise
+            reason = "it has waited for something that was cancelled"
+        self._task.phase = "connecting"
+        self._task.tally["failures"] += 1
+        self._scope.report("connection", f"{what} has failed, and connects again: {reason}")
+        raise OSError(errno.EIO, reason)
+
+    async def _close(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            with contextlib.suppress(Exception):
+                async with asyncio.timeout(CLOSE_S):
+                    await self._task.sink.close()
+
+    async def _end(self) -> None:
+        self._task.phase = "standby" if self._task.options.failover else "connecting"
+        await self._close()
+
+
+class SinkRunner(HandlerRunner):
+    """One run of a sink."""
+
+    def __init__(
+        self, context: RunContext, scope: Scope, task: SinkDefinition, checkpoints: Checkpoints
+    ) -> None:
+        self._task = task
+        self._connection = _SinkConnection(scope, context.me.name, task)
+        super().__init__(context, scope, task, checkpoints, has_survived=True)
+
+    def _create_calls(self, context: RunContext, spec: HandlerSpec) -> HandlerCalls[Ticket]:
+        calls = super()._create_calls(context, dataclasses.replace(spec, function=self._write))
+        # The connection reports its own failures and timeouts.
+        calls.is_observed = False
+        return calls
+
+    async def _read_all(self) -> NoReturn:
+        stored, _ = await self._connection.connect()
+        head = self._state.head
+        if stored is not None:
+            offset = Position.decode(stored) if stored else None
+            is_overruled = (0 if offset is None else offset.anchor.time_ns) < head.overrules_until_ns
+            if _digest(stored) != head.peer_digest and not is_overruled:
+                self._inputs.move_to(offset, exact=True)
+            head.peer_digest = _digest(stored)
+        head.overrules_until_ns = 0
+        # Before the peer gets another offset.
+        await self._state.commit()
+        if self.definition.options.since in (None, "first"):
+            self._has_started.set()
+        await super()._read_all()
+
+    async def _write(self, events: Sequence[Event[Any]]) -> None:
+        state = self._state
+        if state.has_unsaved_letters:
+            await state.commit()
+        offset = self._offset_after_call()
+        while True:
+            try:
+                await self._connection.write(events, offset)
+                break
+            except OSError:
+                stored, was_up = await self._connection.connect()
+                if stored is not None and _digest(stored) != state.head.peer_digest:
+                    if stored == offset:
+                        # Only the answer was lost.
+                        break
+                    await self._continue_from_peer()
+                if was_up:
+                    raise
+        state.head.peer_digest = _digest(offset)
+        self._task.tally["written"] += len(events)
+        self._task.tally["batches"] += 1
+
+    async def _continue_from_peer(self) -> NoReturn:
+        """End the run, which cancels this call. The next run asks the peer."""
+        self._end_run()
+        await asyncio.Future()
+        raise AssertionError
+
+    def _offset_after_call(self) -> bytes:
+        """Return the offset as it is when the events of the running call are finished."""
+        taken = [
+            (waiting.ticket.pending, waiting.event.seq)
+            for waiting in self._calls.taken
+            if isinstance(waiting.ticket, StoredTicket)
+        ]
+        for pending, seq in taken:
+            pending.remove(seq)
+        encoded = self.position().encode()
+        for pending, seq in taken:
+            pending.add(seq)
+        return encoded
+
+    async def _stop_calls(self) -> None:
+        if self._task.phase == "connected":
+            await super()._stop_calls()
+
+    def _move(self, command: ConsumerCommand) -> CommandResult:
+        head = self._state.head
+        until_ns = command.since_ns if command.action == "skip" else _END_OF_TIME_NS
+        head.overrules_until_ns = max(head.overrules_until_ns, until_ns)
+        return super()._move(command)

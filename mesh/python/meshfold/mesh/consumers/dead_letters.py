@@ -25,7 +25,7 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.ids import event_id, parse_event_id
 from meshfold.core.model.route_finder import RouteFinder
 from meshfold.core.operators.state_changes import Increment
-from meshfold.mesh.consumers.checkpoints.records import SavedParts
+from meshfold.mesh.consumers.checkpoints.records import SavedParts, framed, unframed
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.protocol.queues import REASON_CHARS_MAX
 
@@ -39,7 +39,6 @@ OVERHEAD_BYTES: Final = 2 * REASON_CHARS_MAX + 256
 #: Characters of a value that are shown.
 VALUE_CHARS_MAX: Final = 2000
 _PART: Final = "dead letters"
-_LENGTH_BYTES: Final = 4
 _PAYLOAD_SIZE: Final = attrgetter("payload_size")
 
 
@@ -79,16 +78,7 @@ class _Changes(msgspec.Struct, array_like=True):
     removed: list[int] = []
 
     def encode(self) -> bytes:
-        data = msgspec.msgpack.encode(self)
-        return len(data).to_bytes(_LENGTH_BYTES) + data
-
-
-def _changes_in(data: bytes) -> Iterator[_Changes]:
-    view = memoryview(data)
-    while view:
-        end = _LENGTH_BYTES + int.from_bytes(view[:_LENGTH_BYTES])
-        yield msgspec.msgpack.decode(view[_LENGTH_BYTES:end], type=_Changes)
-        view = view[end:]
+        return framed(msgspec.msgpack.encode(self))
 
 
 class DeadLetters:
@@ -131,7 +121,8 @@ class DeadLetters:
 
     def _load(self, data: bytes) -> None:
         descriptions: dict[bytes, bytes] = {}
-        for changes in _changes_in(data):
+        for frame in unframed(data):
+            changes = msgspec.msgpack.decode(frame, type=_Changes)
             descriptions |= changes.schemas
             for letter in changes.added:
                 self._keep(letter, descriptions.get(letter.schema, b""))
@@ -171,6 +162,10 @@ class DeadLetters:
     def is_full(self) -> bool:
         """Whether the task has to wait. Events that it has already taken can still be added."""
         return len(self._letters) >= DEAD_MAX or self._size_bytes >= self._bytes_max
+
+    def gauges(self) -> dict[str, int]:
+        """Return its values for `status` and the metrics."""
+        return {"dead_letters": self.events, "dead_letters_full": int(self.is_full)}
 
     def room_for(self, events: Sequence[Event[Any]]) -> int:
         """Return how many of these events a step may take, in case all of them fail. It is at least one."""
@@ -238,8 +233,8 @@ class DeadLetters:
         """Return the letters with these ids, or with None all; the oldest first."""
         if ids is None:
             return list(self._letters.values())
-        found = (letter for one in set(ids) for letter in self._by_id.get(one, {}).values())
-        return sorted(found, key=attrgetter("number"))
+        letters = (letter for event in set(ids) for letter in self._by_id.get(event, {}).values())
+        return sorted(letters, key=attrgetter("number"))
 
     def has(self, letter: Letter) -> bool:
         """Return whether a letter was neither removed nor replaced."""

@@ -31,6 +31,7 @@ class _LocalSupervisor(TaskSupervisor):
     ) -> None:
         super().__init__(context, definition, started, is_alone=True)
         self._checkpoints = checkpoints
+        self.holds_task = True
         #: as of the last checkpoint, also between two runs
         self._counters: dict[str, int] = {}
         self._recovery: asyncio.TimerHandle | None = None

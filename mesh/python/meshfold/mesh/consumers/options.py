@@ -15,7 +15,7 @@ from meshfold.core.errors import WiringError
 from meshfold.mesh.member.work_names import work_pattern
 from meshfold.mesh.store.options import ReadOptions
 
-__all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions", "Since", "default_name")
+__all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions", "Since", "default_name", "name_in_use")
 
 #: Where a consumer without a checkpoint begins.
 Since: TypeAlias = Literal["first", "last"] | int | datetime | None
@@ -33,6 +33,13 @@ def default_name(text: str) -> str:
         return text
     readable = re.sub("[^a-z0-9]+", "-", text.lower())[-36:].strip("-")
     return f"{readable or 'consumer'}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"
+
+
+def name_in_use(name: str, kind: str) -> WiringError:
+    """Return the error for a second consumer with a name."""
+    several = '; for one function on several routes, name="NAME/{route}" names each after its route'
+    fix = "pass another name=" + (several if kind == "handler" else "")
+    return WiringError(f"this node already has a consumer named {name}", fix=fix, item=name)
 
 
 def _is_valid(name: str) -> bool:

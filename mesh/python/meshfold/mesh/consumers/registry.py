@@ -8,13 +8,12 @@ from typing import Final
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of
-from meshfold.core.errors import WiringError
+from meshfold.mesh.consumers.admin import ConsumerAdmin
 from meshfold.mesh.consumers.failover.failover_consumer import FailoverConsumer
 from meshfold.mesh.consumers.local_consumer import LocalConsumer
-from meshfold.mesh.consumers.options import ConsumerOptions
+from meshfold.mesh.consumers.options import ConsumerOptions, name_in_use
 from meshfold.mesh.consumers.runner import TaskDefinition, TaskRunner
 from meshfold.mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
-from meshfold.mesh.consumers.task_server import TaskServer
 from meshfold.mesh.protocol.report import TaskRow
 from meshfold.mesh.rpc.responder import Responder
 
@@ -23,6 +22,7 @@ __all__ = ("ConsumerRegistry",)
 #: The counters that are metrics.
 COUNTERS: Final = (
     "read",
+    "handled",
     "published",
     "failed",
     "missed",
@@ -43,25 +43,31 @@ class ConsumerRegistry:
         self._host = host
         self._lock = threading.Lock()
         self._consumers: dict[str, TaskConsumer] = {}
+        #: at this size the closed ones are removed
+        self._prune_at = 1
         self._scope = scope.child("consumers")
         scope.defer(self._close_all)
-        TaskServer(host.me, host.trust.book, responder, self.runners)
+        ConsumerAdmin(host, responder, self._find)
 
     def start(self, options: ConsumerOptions, tasks: Sequence[TaskDefinition]) -> TaskConsumer:
         """Run the tasks of a consumer, or with failover become a candidate for them. Raises as `Node.pipeline`."""
         name = options.name
         with self._lock:
-            self._consumers = {known.name: known for known in self._open()}
-            if name in self._consumers:
-                raise WiringError(
-                    f"this node already has a consumer named {name}", fix="pass another name=", item=name
-                )
+            if self._find(name) is not None:
+                raise name_in_use(name, tasks[0].kind)
+            if len(self._consumers) >= self._prune_at:
+                self._consumers = {known.name: known for known in self._open()}
+                self._prune_at = 2 * len(self._consumers) + 1
             consumer = self._consumers[name] = (
                 FailoverConsumer(self._host, self._scope, options, tasks)
                 if options.failover
                 else LocalConsumer(self._host, self._scope, options, *tasks)
             )
             return consumer
+
+    def _find(self, name: str) -> TaskConsumer | None:
+        consumer = self._consumers.get(name)
+        return None if consumer is None or consumer.state == "closed" else consumer
 
     def _open(self) -> list[TaskConsumer]:
         return [consumer for consumer in list(self._consumers.values()) if consumer.state != "closed"]
@@ -81,6 +87,11 @@ class ConsumerRegistry:
         """Return a row for each of them."""
         return [_row(runner) for runner in self.runners()]
 
+    async def close_handlers(self) -> None:
+        """Close the handlers and the sinks. Their last calls may still use the other parts of the node."""
+        consumers = list(self._consumers.values())
+        await all_of([consumer.close() for consumer in consumers if consumer.kind in ("handler", "sink")])
+
     async def _close_all(self) -> None:
         """Close all at the same time, so that other nodes take over soon."""
         await all_of([consumer.close() for consumer in list(self._consumers.values())])
@@ -92,6 +103,8 @@ def _row(runner: TaskRunner) -> TaskRow:
         route=(task.inputs[0] if task.inputs and runner.checkpoints.is_local else task.name.journal).text,
         work=task.name.work,
         task=task.name.task,
+        kind=task.kind,
+        failover=not runner.checkpoints.is_local,
         counters={what: runner.counters.get(what, 0) for what in COUNTERS},
         gauges=runner.gauges(),
     )

@@ -12,19 +12,23 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, NamedTuple
 
-from meshfold.core import Graph, Route
+from meshfold.core import Event, Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import WiringError
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold.mesh.consumers.commands import AppliedCommands
+from meshfold.mesh.consumers.dead_letters import DeadLetters, Letter
 from meshfold.mesh.consumers.turns import Turns
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.protocol.consumers import ConsumerCommand, ConsumerKind, QueueDetails, TaskProgress
 from meshfold.mesh.protocol.route_rows import FlowRow
+from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store import DurableLog, Position
 from meshfold.mesh.store.routes import DurableRoutes
 
-__all__ = ("RunContext", "TaskDefinition", "TaskRunner", "incomplete_input")
+__all__ = ("RunContext", "TaskDefinition", "TaskRunner", "incomplete_input", "report_missed")
 
 
 class RunContext(NamedTuple):
@@ -34,6 +38,7 @@ class RunContext(NamedTuple):
     records: Records
     log: DurableLog
     durable: DurableRoutes
+    voters: VoterClient
     turns: Turns
     #: for their problems
     scope: Scope
@@ -45,6 +50,7 @@ class TaskDefinition(ABC):
     """The declaration of a task."""
 
     name: TaskName
+    kind: ConsumerKind
     #: the durable routes that it reads, and the routes that it publishes on
     inputs: tuple[Route[Any], ...]
     outputs: tuple[Route[Any], ...]
@@ -65,9 +71,14 @@ class TaskDefinition(ABC):
         """Called once, when a task without failover is declared. Its first run follows soon."""
         return
 
-    @abstractmethod
-    def position(self, saved: Mapping[str, bytes]) -> Position:
-        """Return the offset in the parts of a checkpoint. Raises as `open`."""
+    @property
+    def sources(self) -> tuple[Route[Any], ...]:
+        """The durable routes whose events it gets, also through another task. The rights to see and control it follow from them."""
+        return self.inputs
+
+    def local_counters(self) -> dict[str, Any]:
+        """Return what `Consumer.counters` has of this process only."""
+        return {}
 
     def with_idle_partition(self) -> Sequence[TaskDefinition] | None:
         """Return all tasks of its consumer with one more partition, which an earlier version may have had."""
@@ -81,11 +92,13 @@ class TaskRunner(ABC):
     checkpoints: Checkpoints
     #: as of the last checkpoint
     counters: dict[str, int]
+    #: seconds that a closing consumer waits for `flush`
+    flush_s = 2.0
 
     @property
-    @abstractmethod
-    def graph(self) -> Graph:
-        """The graph of the task."""
+    def graph(self) -> Graph | None:
+        """The graph of the task, if it has one."""
+        return None
 
     @abstractmethod
     async def run(self) -> None:
@@ -96,14 +109,74 @@ class TaskRunner(ABC):
 
     @abstractmethod
     async def flush(self) -> None:
-        """Return when the last checkpoint has all that is done.
+        """Return when the last checkpoint has all that is done. It is called when the consumer closes.
 
         :raises NotLeader: if the run has ended
         """
 
-    @abstractmethod
+    async def wait_until_started(self) -> None:
+        """Return when `Consumer.ready` should, while `run` runs."""
+        return
+
     def check_room(self) -> None:
         """Continue to read, if the task has waited for another one."""
+        return
+
+    # Commands
+
+    @property
+    @abstractmethod
+    def dead(self) -> DeadLetters:
+        """Its dead letters, as of now."""
+
+    @property
+    @abstractmethod
+    def commands(self) -> AppliedCommands:
+        """The last commands, as of now. They are saved with its next checkpoint."""
+
+    @abstractmethod
+    def changing(self) -> AbstractAsyncContextManager[None]:
+        """Let a block that awaits nothing call `redrive` or `discard`, and take a checkpoint after it.
+
+        :raises NotLeader: if the run has ended; the change may be in a checkpoint or not
+        """
+
+    @abstractmethod
+    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+        """Deliver dead letters again. Return those that it can use."""
+
+    @abstractmethod
+    def discard(self, letters: Sequence[Letter]) -> list[Letter]:
+        """Remove dead letters, and return them."""
+
+    @abstractmethod
+    async def seek(self, command: ConsumerCommand) -> None:
+        """Save the effect of a command, and its result in `commands`. Then `run` returns. Raises as `changing`.
+
+        If it is started before `run`, no event is processed before it.
+        """
+
+    # Reports
+
+    @abstractmethod
+    def position(self) -> Position:
+        """Return its offset, as of now. Do not change it."""
+
+    @abstractmethod
+    def saved_position(self) -> Position:
+        """Return the offset in its last checkpoint. Do not change it."""
+
+    @abstractmethod
+    def progress(self, position: Position) -> TaskProgress:
+        """Return how far it has come, with one of those offsets."""
+
+    def queue_details(self) -> QueueDetails | None:
+        """Return the jobs and the groups of a queue."""
+        return None
+
+    def latest(self) -> Event[Any] | None:
+        """Return the newest event that it has read, if it keeps that outside a graph."""
+        return None
 
     @abstractmethod
     def gauges(self) -> dict[str, int]:
@@ -116,6 +189,16 @@ class TaskRunner(ABC):
     @abstractmethod
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """See `Accounts.ended`."""
+
+
+def report_missed(context: RunContext, name: TaskName) -> None:
+    """Warn that a task has missed further events."""
+    context.records.problems.report(
+        f"missed {name.text}",
+        f"events expired or were lost before {name.text} had read them (this is shown until the node restarts)",
+        fix="`meshfold consumer ls` counts them; keep more, or read sooner",
+        severity="warning",
+    )
 
 
 def incomplete_input(route: Route[Any]) -> WiringError:

@@ -8,9 +8,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Final
 
+from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged, TooLarge
 from meshfold.core.logs import get_logger
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold.mesh.consumers.registration import Registration
 from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 
 __all__ = ("TaskSupervisor", "may_pass")
@@ -25,8 +27,6 @@ WAIT_S: Final = 5.0
 RESTART_S: Final = 0.25
 #: A problem ends when the task has run for so long after that pause.
 RECOVERED_S: Final = 3.0
-#: Seconds that a closing consumer waits for its last checkpoint.
-FLUSH_S: Final = 2.0
 
 
 def may_pass(error: MeshfoldError) -> bool:
@@ -55,6 +55,9 @@ class TaskSupervisor(ABC):
         self._is_alone = is_alone
         self.definition = definition
         self.runner: TaskRunner | None = None
+        self.registration = Registration(context)
+        #: whether this node is to run the task now, so that it has a runner except between two runs
+        self.holds_task = False
         #: when its problem may end, by the clock of the event loop
         self._problem_until = 0.0
         #: whether it waits before an event that only another version of the program can use
@@ -69,11 +72,17 @@ class TaskSupervisor(ABC):
             self.runner = runner
             try:
                 self._run_started(runner)
-                self._started()
-                await runner.run()
+                await self.registration.begin(runner)
+                await first_of(self.registration.apply_commands(runner), runner.run(), self._announce(runner))
             finally:
                 self.runner = None
+                self.registration.end()
                 self._run_ended(runner)
+
+    async def _announce(self, runner: TaskRunner) -> None:
+        await runner.wait_until_started()
+        self._started()
+        await asyncio.Event().wait()
 
     @abstractmethod
     def _run_started(self, runner: TaskRunner) -> None:
@@ -129,5 +138,5 @@ class TaskSupervisor(ABC):
         """Take a last checkpoint if that is possible soon. Otherwise the next run repeats some events."""
         if self.runner is not None:
             with contextlib.suppress(TimeoutError, NotLeader):
-                async with asyncio.timeout(FLUSH_S):
+                async with asyncio.timeout(self.runner.flush_s):
                     await self.runner.flush()

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Final, NoReturn
+import secrets
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, Literal, NoReturn
 
 from meshfold.consensus import Electorate, Leadership
 from meshfold.core.concurrency.tasks import first_of
@@ -13,6 +14,7 @@ from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold.mesh.protocol.consumers import CONSUMER_LETTERS, ChangedLetters, ChangeLetters
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import Identity
@@ -75,10 +77,18 @@ class TaskClient:
         except TimeoutError:
             raise TransportTimeout(
                 f"{self._name.text} did not answer within {timeout_s} s: {because}",
-                fix="`meshfold work ls` lists what runs",
+                fix="`meshfold consumer ls` lists what runs",
                 subject=self._name.text,
                 timeout_s=timeout_s,
             ) from None
+
+    async def change_letters(
+        self, action: Literal["redrive", "discard"], events: Iterable[str] | None, timeout_s: float
+    ) -> ChangedLetters:
+        """Redrive or discard the dead letters with some ids, or with None all. Raises as `ask`."""
+        ids = None if events is None else [events] if isinstance(events, str) else list(events)
+        request = ChangeLetters(*self._name, secrets.token_hex(8), action, ids)
+        return await self.ask(CONSUMER_LETTERS, request, timeout_s)
 
     async def _ask_once(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
         host = self._host = self._host or await self._electorate.current(self._election)

@@ -17,6 +17,7 @@ from meshfold.mesh.base.supervised import Supervised
 from meshfold.mesh.consumers.checkpoints.outputs import Outputs
 from meshfold.mesh.consumers.consumer import Consumer
 from meshfold.mesh.consumers.options import ConsumerOptions
+from meshfold.mesh.consumers.registration import Registration
 from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 from meshfold.mesh.consumers.supervisor import TaskSupervisor
 from meshfold.mesh.consumers.turns import Turns
@@ -55,6 +56,7 @@ class TaskConsumer(Supervised, Consumer):
         self, host: ConsumerHost, scope: Scope, options: ConsumerOptions, tasks: Sequence[TaskDefinition]
     ) -> None:
         self.name = options.name
+        self.kind = tasks[0].kind
         self.options = options
         self._host = host
         inboxes = {task.name.inbox for task in tasks}
@@ -66,11 +68,13 @@ class TaskConsumer(Supervised, Consumer):
         self._outboxes = Outputs(
             host.me.graph, host.durable, self._scope, self.name, self._outputs, send_early=options.failover
         )
+        self._scope.defer(self._report_end)
         self._context = RunContext(
             host.me,
             host.records,
             host.durable.log,
             host.durable,
+            host.voters,
             host.turns,
             self._scope.child("tasks"),
             self._counters_of,
@@ -95,8 +99,19 @@ class TaskConsumer(Supervised, Consumer):
 
     def runner(self, task: str) -> TaskRunner | None:
         """Return the present run of a task on this node, for the parts of this package."""
-        runner = self._supervisors[task].runner
+        supervisor = self._supervisors.get(task)
+        runner = None if supervisor is None else supervisor.runner
         return runner if runner is not None and runner.checkpoints.is_valid else None
+
+    def is_restoring(self, task: str) -> bool:
+        """Return whether a task is between two runs on this node."""
+        supervisor = self._supervisors.get(task)
+        is_held = supervisor is not None and supervisor.holds_task and supervisor.runner is None
+        return is_held and self._state != "failed"
+
+    def registration(self, task: str) -> Registration:
+        """Return what reports a task to the voters."""
+        return self._supervisors[task].registration
 
     @property
     def running(self) -> tuple[str, ...]:
@@ -109,6 +124,9 @@ class TaskConsumer(Supervised, Consumer):
         total = Counter[str]()
         for task in self.tasks():
             total.update(task.counters)
+        for supervisor in self._supervisors.values():
+            # They replace values, and not all are numbers.
+            super(Counter, total).update(supervisor.definition.local_counters())
         return total
 
     def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
@@ -121,6 +139,9 @@ class TaskConsumer(Supervised, Consumer):
 
     async def _flush(self) -> None:
         await all_of([supervisor.flush() for supervisor in self._supervisors.values()])
+
+    async def _report_end(self) -> None:
+        await all_of([supervisor.registration.finish() for supervisor in self._supervisors.values()])
 
     def _why_not_ready(self) -> str:
         return "; ".join(self._host.records.problems.lines()) or super()._why_not_ready()

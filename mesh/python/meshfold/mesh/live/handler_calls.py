@@ -27,7 +27,7 @@ from meshfold.mesh.live.lanes import Lanes, WaitingEvent
 from meshfold.mesh.telemetry import Recorder
 from meshfold.mesh.telemetry.app_spans import handler_span
 
-__all__ = ("FOR_EVER", "EventSource", "HandlerCalls")
+__all__ = ("CLOSE_S", "FOR_EVER", "EventSource", "HandlerCalls")
 
 T = TypeVar("T")
 
@@ -65,6 +65,9 @@ class HandlerCalls(Generic[T]):
     :param what: the handler in messages
     :param counters: gets the events that were `handled`, and the calls that have `failed`
     """
+
+    #: False if the function reports its exceptions itself, and has its own timeout
+    is_observed = True
 
     def __init__(
         self,
@@ -154,7 +157,7 @@ class HandlerCalls(Generic[T]):
         self.taken = taken
         self._running[taken[0]] = self._scope.loop.time()
         self._add_worker()
-        if not self._is_watched:
+        if not self._is_watched and self.is_observed:
             self._is_watched = True
             self._scope.call_later(STALLED_S / 4, self._watch)
         try:
@@ -199,8 +202,9 @@ class HandlerCalls(Generic[T]):
         is_rejected = isinstance(error, Rejected)
         if not is_rejected:
             self._counters["failed"] += 1
-            note_failure(self._graph, 0, f"{self._what}: {reason}")
-            self._scope.note_exception(self._what, error)
+            if self.is_observed:
+                note_failure(self._graph, 0, f"{self._what}: {reason}")
+                self._scope.note_exception(self._what, error)
             self._failing += sum(not waiting.attempts for waiting in taken)
         for waiting in taken:
             waiting.attempts += not is_rejected

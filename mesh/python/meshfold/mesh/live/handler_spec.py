@@ -41,7 +41,7 @@ class HandlerSpec:
     def of(
         cls,
         function: Callable[[Any], object],
-        name: str | None,
+        name: str,
         concurrency: int,
         retry: Retry | None,
         batch: int | None,
@@ -56,11 +56,6 @@ class HandlerSpec:
             _check_number("batch", batch, BATCH_MAX)
         elif linger is not None:
             raise WiringError("linger= is the time to fill a batch", fix="pass batch=, too", item="linger")
-        name = name or str(getattr(function, "__name__", ""))
-        if name in ("", "<lambda>"):
-            raise WiringError(
-                "a handler needs a name, under which its position is saved", fix="pass name=", item="name"
-            )
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise WiringError(
                 f"{name} is a generator, so a call would not run it", fix="remove `yield`", item=name

@@ -17,6 +17,7 @@ from meshfold.security import Grant, GrantBook, Identity
 from meshfold.security.capability import matches, pattern_covers
 
 __all__ = (
+    "EVERYTHING",
     "administers",
     "grants_about",
     "holds_action",

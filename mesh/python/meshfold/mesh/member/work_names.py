@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from meshfold.consensus import check_name
 from meshfold.core import Address, Route, Schema, unescape_token
 from meshfold.core.model.registry import Action
-from meshfold.mesh.member.authorization import missing_grant
+from meshfold.mesh.member.authorization import EVERYTHING, missing_grant, require_admin
 from meshfold.security import GrantBook, Identity
+from meshfold.security.capability import pattern_covers
 
-__all__ = ("JOURNALS", "TaskName", "require_work", "work_pattern")
+__all__ = (
+    "JOURNALS",
+    "TaskName",
+    "may_list_consumer",
+    "may_run",
+    "require_consumer_control",
+    "require_work",
+    "work_pattern",
+)
 
 #: The addresses of all journals and inboxes begin with this.
 JOURNALS: Final = "state.internal.work."
@@ -83,3 +93,35 @@ def require_work(book: GrantBook, member: Identity, work: str, *actions: Action)
     address = _address(work, "main", "state")
     if not book.allows_any(member.tag, actions, address):
         raise missing_grant(member, actions[0], work_pattern(work), f"take part in {work}")
+
+
+def may_run(book: GrantBook, member: Identity, name: str) -> bool:
+    """Return whether a member may run the consumer with a name with failover."""
+    return book.allows_any(member.tag, [Action.OWN], _address(name, "main", "state"))
+
+
+def may_list_consumer(book: GrantBook, member: Identity, name: str, inputs: Collection[str]) -> bool:
+    """Return whether a member may see a consumer: it may read or administer all inputs, or may run or administer the name."""
+    held = [capability for grant in book.grants_of(member.tag) for capability in grant.capabilities]
+
+    def holds(actions: Action, route: str) -> bool:
+        return any(right.actions & actions and pattern_covers(right.pattern, route) for right in held)
+
+    controlling = Action.OWN | Action.KEY_ADMIN
+    may_read = all(holds(Action.META_READ | controlling, route) for route in inputs or EVERYTHING)
+    return may_read or holds(controlling, _address(name, "main", "state").text)
+
+
+def require_consumer_control(
+    book: GrantBook, member: Identity, name: str, inputs: Collection[str], action: str, *, failover: bool
+) -> None:
+    """Return if a member may change a consumer, and see its dead letters.
+
+    With failover it must run or administer the name. Otherwise it must administer the inputs, or all routes if it has none.
+
+    :raises GrantDenied: if it may not
+    """
+    if failover:
+        require_work(book, member, name, Action.OWN, Action.KEY_ADMIN)
+    else:
+        require_admin(book, member, f"{action} a consumer", inputs or EVERYTHING)

@@ -122,11 +122,11 @@ class Administration:
         return await self._voter_client.ask_once(DURABLE_STORE, NOTHING)
 
     def queue(self, name: str) -> HostClient:
-        """Return what shows a queue, and redrives, cancels and purges its jobs, without declaring it."""
+        """Return what shows a queue, and cancels and purges its jobs, without declaring it."""
         return self._failover.queues.host_of(name)
 
     def task(self, work: str, task: str) -> TaskClient:
-        """Return what sends the calls of `meshfold.mesh.protocol.work` to the node that runs a task."""
+        """Return what sends the calls of `meshfold.mesh.protocol.consumers` to the node that runs a task with failover."""
         return self._failover.task_client(TaskName(work, task))
 
     async def list_voters(self) -> VoterListing:

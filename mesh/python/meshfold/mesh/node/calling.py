@@ -57,7 +57,7 @@ class MakesCalls(Declares):
             server = self._declare(
                 f"the server of {call.text}", lambda session: session.calls.serve(call, spec)
             )
-            return Handler(function, call.text, server)
+            return Handler(function, call.text, server, self._reply)
 
         return cast("_ServeDecorator[Request, Answer]", decorate)
 

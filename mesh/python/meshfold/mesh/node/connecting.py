@@ -5,7 +5,8 @@ from __future__ import annotations
 from abc import abstractmethod
 from typing import TYPE_CHECKING, Any
 
-from meshfold.core import Route, WriteBinding
+from meshfold.consensus import LEASE_S
+from meshfold.core import Retry, Route, WriteBinding
 from meshfold.core.durations import Duration
 from meshfold.core.errors import WiringError
 from meshfold.mesh.live import Bridge
@@ -15,6 +16,8 @@ from meshfold.mesh.rpc.election import Election
 if TYPE_CHECKING:
     from meshfold.core.ports.connectors import Sink, Source
     from meshfold.mesh.connecting.runs import ConnectorRuns
+    from meshfold.mesh.consumers.consumer import Consumer
+    from meshfold.mesh.consumers.options import Since
     from meshfold.mesh.node.session import Session
 
 __all__ = ("RunsConnectors",)
@@ -91,36 +94,53 @@ class RunsConnectors(Everyday):
         sink: Sink,
         *,
         of: Route[Any],
+        retry: Retry | None = None,
+        since: Since = None,
         failover: bool = False,
+        lease: Duration = LEASE_S,
         batch: int | None = None,
         linger: Duration | None = None,
         timeout: Duration = "30s",
-    ) -> Bridge:
+    ) -> Consumer:
         """Write the events of a durable route to another system. It works before and after the node is entered.
 
-        The sink begins at the first stored event, and gets those of a key in order. While it is down they wait in the store, for as
-        long as the route keeps them. It connects again after every failure, for ever, and `meshfold status` says why it is not
-        connected. An event that it rejects becomes a dead letter, and stops nothing: see `meshfold reader show`.
+        The sink is a consumer that gets the events of a key in order. While its peer is down they wait in the store, for as long as
+        the route keeps them. It connects again after every failure, for ever, and `meshfold status` says why it is not connected.
+        An event that it rejects becomes a dead letter, and stops nothing: see `meshfold consumer show`. If the peer stores the offset
+        with the events, that one counts, and each event is written once.
 
-        The result is `ready` while the sink is connected. Its `counters` have the events that were `written` or `rejected`, and
-        the `batches`, `connections` and `failures`.
+        The result is `ready` when the sink has connected. Its `counters` are those of a handler. For this process they also have the
+        events that were `written` or `rejected`, and the `batches`, `connections` and `failures`.
 
-        :param name: of its position and its dead letters: up to 64 of `a-z 0-9 _ -`
-        :param failover: run it on only one of the nodes that declare it: the leader of the election `connectors/NAME`. A sink
-            whose peer stores no position then repeats what the other node has written
+        :param name: up to about 40 of `a-z 0-9 _ -`
+        :param retry: how often a write that fails is tried again, in halves, before its event becomes a dead letter. A peer that
+            cannot be connected uses up no attempt. None: for ever
+        :param since: where it begins without an offset, as for `pipeline`
+        :param failover: run it on one of the nodes that declare this name, with its offset and dead letters at the broker
+        :param lease: with failover, as for `pipeline`
         :param batch: the most events of one write. None: the sink's attribute `batch`, else 1,000
         :param linger: how long an event waits for a full batch. None: the sink's attribute `linger`, else 100 ms
         :param timeout: the time after which a write has failed
         :raises WiringError: if an argument is invalid, the name is taken, the route is not durable, or this node is a replica
-        :raises GrantDenied: if this node holds no grant with META_READ on the route. Without PAYLOAD_OPEN the sink waits
+        :raises GrantDenied: as for `on`
         """
         from meshfold.mesh.connecting.options import SinkOptions
 
         options = SinkOptions.of(
-            name, sink, of, failover=failover, batch=batch, linger=linger, timeout=timeout
+            name,
+            sink,
+            of,
+            retry=retry,
+            since=since,
+            failover=failover,
+            lease=lease,
+            batch=batch,
+            linger=linger,
+            timeout=timeout,
         )
         return self._declare(
-            f"the sink {name}", lambda session: self._connectors(session).sink(sink, options)
+            f"the sink {name}",
+            lambda session: self._connectors(session).sink(sink, options, session.start_handler),
         )
 
     def _connectors(self, session: Session) -> ConnectorRuns:

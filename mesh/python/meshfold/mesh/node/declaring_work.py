@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -12,7 +12,8 @@ from meshfold.core.durations import Duration, EventDuration
 from meshfold.mesh.node.everyday import Everyday
 
 if TYPE_CHECKING:
-    from meshfold.core import JoinInput, MailboxDescriptor, Retry
+    from meshfold.core import JoinInput, Retry
+    from meshfold.core.flow.mailbox import DeliveryMode, OrderingPolicy
     from meshfold.mesh.consumers.consumer import Consumer
     from meshfold.mesh.consumers.options import ConsumerOptions, Since
     from meshfold.mesh.consumers.pipelines.definitions import PartitionBy
@@ -133,32 +134,62 @@ class DeclaresWork(Everyday):
         self,
         name: str,
         jobs: Route[T],
-        descriptor: MailboxDescriptor | None = None,
         *,
+        retry: Retry | None = None,
+        since: Since = None,
         results: Route[Any] | None = None,
-        poison: Route[T] | None = None,
+        dead_letter_route: Route[T] | None = None,
         groups: Iterable[str] | None = None,
+        delivery_mode: DeliveryMode = "mpmc_unique",
+        ordering_policy: OrderingPolicy = "fifo",
+        weights: Mapping[str, int] | None = None,
+        capacity: int = 1024,
+        max_bytes: int | None = None,
+        ttl: Duration | None = None,
+        job_lease: Duration = 30.0,
         host: bool = True,
         lease: Duration = LEASE_S,
     ) -> WorkQueue[T]:
-        """Declare a mailbox for the events of a durable route, with consumers on any node.
+        """Declare a queue for the events of a durable route, with workers on any node.
 
-        It runs on one node at a time like a `pipeline` with failover, which describes `name`, `lease` and the errors. A job is
-        delivered until it is acknowledged or becomes a dead letter. Its result is published once.
+        It runs on one node at a time like a `pipeline` with failover, which describes `name`, `since`, `lease` and the errors. A job
+        is delivered until it is acknowledged or becomes a dead letter. Its result is published once.
 
-        :param descriptor: None: `mpmc_unique` with a capacity of 1024. Jobs beyond the capacity wait in their route
+        :param retry: how often a job that fails is delivered again. Meanwhile later jobs of its key wait. `Rejected` in a `with job`
+            block skips the retries. None: 20 times in a quarter of an hour
         :param results: the route for the values of `job.ack(result)`
-        :param poison: a route that gets a copy of each dead letter
-        :param groups: the consumer groups, each of which gets every job, even while it has no consumer. None: `consumers`, or
+        :param dead_letter_route: a route that gets a copy of each dead letter
+        :param groups: the consumer groups, each of which gets every job, even while it has no worker. None: `consumers`, or
             none for `mpmc_replicated`
+        :param delivery_mode: `mpmc_unique`: one worker of each group gets a job. `mpmc_replicated`: every worker. `key_affine`: the
+            worker that its key is assigned to. `mpsc_serial`: there is only one. It cannot be changed later
+        :param ordering_policy: as for a mailbox, except `latest_only`. It cannot be changed later
+        :param weights: the number of turns of each key in `weighted_fair`
+        :param capacity: how many jobs it holds, up to 16,384. Further ones wait in their route
+        :param max_bytes: the payload bytes of those jobs, up to 16 MiB. None: 2 MiB
+        :param ttl: how long a job may wait in the queue before it expires. None: without limit
+        :param job_lease: the time after which a job goes back to the queue if its worker has not started it, or has dropped it
         :param host: whether the queue may run on this node. False needs only the grants of `WorkQueue.consumer`
-        :raises SchemaMismatch: if `poison` has another schema than `jobs`
+        :raises SchemaMismatch: if `dead_letter_route` has another schema than `jobs`
         """
+        from meshfold.core import MailboxDescriptor
         from meshfold.mesh.consumers.options import ConsumerOptions
         from meshfold.mesh.consumers.queues.settings import QueueSettings
 
-        settings = QueueSettings.of(name, jobs, descriptor, results, poison, groups)
-        options = ConsumerOptions.of(name, failover=True, lease=lease)
+        options = ConsumerOptions.of(name, retry=retry, since=since, failover=True, lease=lease)
+        descriptor = MailboxDescriptor(
+            capacity,
+            delivery_mode,
+            ordering_policy,
+            max_bytes=max_bytes,
+            ttl=ttl,
+            lease=job_lease,
+            retry=retry,
+            weights=weights or {},
+        )
+        settings = QueueSettings.of(
+            name, jobs, descriptor, results, dead_letter_route, groups, options.reading()
+        )
 
         def declare(session: Session) -> WorkQueue[T]:
             start = partial(self._pipes_of(session).start_consumer, options) if host else None

@@ -137,7 +137,17 @@ class Failover:
 
     def graphs(self) -> list[Graph]:
         """Return the node's own graph, and then those of its tasks."""
-        return [self._me.graph, *(runner.graph for runner in self.runners())]
+        return [self._me.graph, *self.task_graphs().values()]
+
+    def task_graphs(self) -> dict[str, Graph]:
+        """Return the graphs of the pipelines and queues that this node runs, by `NAME/TASK`."""
+        graphs = ((runner.definition.name.text, runner.graph) for runner in self.runners())
+        return {name: graph for name, graph in graphs if graph is not None}
+
+    async def close_handlers(self) -> None:
+        """See `ConsumerRegistry.close_handlers`."""
+        if self._consumers is not None:
+            await self._consumers.close_handlers()
 
     def graph(self, task: str | None) -> Graph:
         """Return the graph of the task `WORK/TASK`, or with None the node's own.
@@ -146,9 +156,8 @@ class Failover:
         """
         if task is None:
             return self._me.graph
-        for runner in self.runners():
-            if runner.definition.name.text == task:
-                return runner.graph
+        if (graph := self.task_graphs().get(task)) is not None:
+            return graph
         raise WiringError(
             f"{self._me.name} does not run the task {task[:100]}",
             fix="`meshfold audit flow` names the tasks and their nodes",

@@ -3,21 +3,37 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    Protocol,
+    Self,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 
+from meshfold.consensus import LEASE_S
 from meshfold.core import Event, Retry, Route
-from meshfold.core.durations import Duration
+from meshfold.core.durations import Duration, to_seconds
+from meshfold.core.errors import WiringError
 from meshfold.core.model.route import check_route
 from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.base.supervised import State
+from meshfold.mesh.consumers.consumer import Consumer, TaskStatus
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.node.declaring import Declares
 
 if TYPE_CHECKING:
+    from meshfold.mesh.consumers.options import ConsumerOptions
     from meshfold.mesh.live.handler_spec import HandlerSpec
     from meshfold.mesh.node.session import Session
-    from meshfold.mesh.store.options import ReadOptions
 
 __all__ = ("Handler", "HandlesEvents")
 
@@ -28,41 +44,62 @@ Values = TypeVar("Values")
 Events = TypeVar("Events")
 
 
-class Handler(Generic[Argument, Result]):
+class Handler(Consumer, Generic[Argument, Result]):
     """A function that a node calls for events or calls. Made by `Node.on` and `Node.serve`.
 
-    Calling it calls the function, as a test may.
+    Calling it calls the function, as a test may. Only a handler of a route with `keep` has a task and a checkpoint. All else that it
+    has raises `WiringError` until its node is entered.
     """
 
-    def __init__(self, function: Callable[[Argument], Result], name: str, run: Bridge) -> None:
+    def __init__(
+        self,
+        function: Callable[[Argument], Result],
+        name: str,
+        run: Bridge | Consumer,
+        reply: Callable[[Coroutine[Any, Any, Any]], Reply[Any]],
+    ) -> None:
         self._function = function
-        #: the name of its position and its dead letters, as `meshfold reader ls` shows it
         self.name = name
         self._run = run
+        self._reply = reply
 
     def __call__(self, argument: Argument, /) -> Result:
         return self._function(argument)
 
-    def ready(self, timeout: Duration = 5.0) -> Reply[Bridge]:
-        """Wait until the handler gets events. Takes and raises what `Bridge.ready` does."""
-        return self._run.ready(timeout)
+    @property
+    def state(self) -> State:
+        """See `Consumer.state`."""
+        return self._run.state
 
     @property
     def counters(self) -> dict[str, Any]:
-        """In this run: the events that were `handled`, are `waiting`, or were `dropped` by reason, and the calls that have `failed`.
+        """The events that were `handled`, are `waiting` or are in `dead_letters`, and the calls that have `failed`.
 
-        `dead_letters` has the events in all dead letters. On a live route, `given_up` counts those that would have become one.
+        With `keep`, `handled`, `failed` and the counters of every `Consumer` survive restarts. `dropped` has the events that this
+        process has not delivered, by reason. On a live route, `given_up` counts those that would have become dead letters.
         For `serve`: the calls that were `handled`, have `failed`, were `cancelled` or `declined`, or are `waiting` for their answer.
-
-        :raises WiringError: if the node was never connected
         """
         return self._run.counters
 
-    def close(self) -> Reply[None]:
-        """Stop handling events. Calls that run get five seconds to end, and then the position is saved. Idempotent.
+    @property
+    def running(self) -> tuple[str, ...]:
+        """See `Consumer.running`."""
+        return tuple(getattr(self._run, "running", ()))
 
-        :raises WiringError: if the node was never connected
-        """
+    def tasks(self) -> list[TaskStatus]:
+        """See `Consumer.tasks`."""
+        return list(getattr(self._run, "tasks", list)())
+
+    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
+        """Wait until the handler gets events, or with failover until a node runs it. Takes and raises what `Consumer.ready` does."""
+        return self._reply(self._wait_ready(to_seconds(timeout, "timeout")))
+
+    async def _wait_ready(self, timeout_s: float) -> Self:
+        await self._run.ready(timeout_s)
+        return self
+
+    def close(self) -> Reply[None]:
+        """Stop handling events. Calls that run get five seconds to end, and then the offset is saved. Idempotent."""
         return self._run.close()
 
 
@@ -82,6 +119,8 @@ class _Options(TypedDict, total=False):
     linger: Duration | None
     name: str | None
     since: Literal["first", "last"] | int | datetime | None
+    failover: bool
+    lease: Duration
 
 
 class HandlesEvents(Declares):
@@ -89,8 +128,8 @@ class HandlesEvents(Declares):
 
     @abstractmethod
     def _run_handler(
-        self, session: Session, r: Route[Any], spec: HandlerSpec, options: ReadOptions | None
-    ) -> Bridge:
+        self, session: Session, r: Route[Any], spec: HandlerSpec, options: ConsumerOptions | None
+    ) -> Bridge | Consumer:
         """Start a handler, as `Session.run_handler` does."""
 
     @overload
@@ -113,15 +152,18 @@ class HandlesEvents(Declares):
         linger: Duration | None = None,
         name: str | None = None,
         since: Literal["first", "last"] | int | datetime | None = None,
+        failover: bool = False,
+        lease: Duration = LEASE_S,
     ) -> _OnDecorator[Any, Any]:
         """Decorate a function that handles the events of a route. It works before and after the node is entered.
 
         The function gets the value, or the event if its parameter is annotated as `Event`. An `async def` runs in the node's event
         loop, and a plain function in a thread. Events of one key are handled in order, one call after the other.
 
-        On a durable route the handler has a saved position, which passes an event when the function has returned for it. After an
-        error the event is tried again, while other keys go on until about 4,096 events wait. If the function raises `Rejected`, or
-        `retry` is used up, the event becomes a dead letter: see `meshfold reader show`. After a crash, events can come twice.
+        On a route with `keep` the handler is a consumer: its offset passes an event when the function has returned for it. After an
+        error the event is tried again, while other keys continue until about 4,096 events wait. If the function raises `Rejected`, or
+        `retry` is used up, the event becomes a dead letter: see `meshfold consumer show`. After a crash or a takeover, events can come
+        twice. What the function has published on durable routes is stored before the offset.
         On a live route a failure is counted, and a handler that is too slow loses the oldest events, which are counted, too.
         A route with `latest=True` is handled like a live one, but each run begins with the newest stored value of each key.
         If the producer disagrees on whether the route is durable, `meshfold status` has a problem.
@@ -132,29 +174,51 @@ class HandlesEvents(Declares):
             never on a live one
         :param batch: call the function with lists of up to so many. A list that fails is tried again in halves
         :param linger: how long an event waits for a full batch: seconds, a `timedelta`, or a text such as `200ms`
-        :param name: of the position and the dead letters; by default that of the function. With a new name it begins anew
-        :param since: for a route with `keep`: where a handler without a saved position begins, as for `read`
-        :raises WiringError: if an option is invalid, the function is a generator or does not take one argument, or the route has
-            a durable handler with this name
-        :raises GrantDenied: if this node holds no grant with META_READ on the route. Without PAYLOAD_OPEN the handler waits
+        :param name: as for `pipeline`; by default that of the function, or `on/{route}` for a lambda. `{route}` in it stands for the
+            route, so that one function can handle several. A handler with a new name has no offset
+        :param since: where it begins without an offset, as for `pipeline`
+        :param failover: run it on one of the nodes that declare this name, with its offset and dead letters at the broker
+        :param lease: with failover, as for `pipeline`
+        :raises WiringError: if an option is invalid, `since` or `failover` is given for a route without `keep`, the function is a
+            generator or does not take one argument, or this node has a consumer with this name
+        :raises GrantDenied: if this node holds no grant with META_READ on the route. Without PAYLOAD_OPEN the handler waits. With
+            failover it needs that, and a role that `runs` the name
         """
         from meshfold.mesh.live.handler_spec import HandlerSpec
-        from meshfold.mesh.store.options import ReadOptions, require_durable
 
-        check_route(r)
-        if since is not None:
-            require_durable(r, "since= does not apply")
+        if not check_route(r).has_history and (since is not None or failover):
+            option = "failover" if failover else "since"
+            raise WiringError(
+                f"{r.text} does not store its events, so {option}= does not apply",
+                fix='declare the route with keep="7d"',
+                item=option,
+            )
 
         def decorate(function: Callable[[Argument], Result]) -> Handler[Argument, Result]:
-            spec = HandlerSpec.of(function, name, concurrency, retry, batch, linger)
+            spec = HandlerSpec.of(function, _name_of(function, name, r), concurrency, retry, batch, linger)
             options = None
-            if r.latest:
-                options = ReadOptions("latest", None, since)
-            elif r.is_durable:
-                options = ReadOptions("at_least_once", spec.name, since)
+            if r.has_history:
+                from meshfold.mesh.consumers.options import ConsumerOptions
+
+                options = ConsumerOptions.of(
+                    spec.name, retry=spec.retry, since=since, failover=failover, lease=lease
+                )
             run = self._declare(
                 f"the handler {spec.name}", lambda session: self._run_handler(session, r, spec, options)
             )
-            return Handler(function, spec.name, run)
+            return Handler(function, spec.name, run, self._reply)
 
         return cast("_OnDecorator[Any, Any]", decorate)
+
+
+def _name_of(function: object, given: str | None, route: Route[Any]) -> str:
+    """Return the name of a handler. It does not depend on the other handlers, or on their order."""
+    if given is not None and "{route}" not in str(given):
+        return given
+    own = str(getattr(function, "__name__", "<lambda>"))
+    text = (given or ("on/{route}" if own == "<lambda>" else own)).replace("{route}", route.text)
+    if not route.has_history:
+        return text
+    from meshfold.mesh.consumers.options import default_name
+
+    return default_name(text)

@@ -54,6 +54,8 @@ class Hints:
         self._is_due = False
         self._asked: set[str] = set()
         self._warnings: set[str] = set()
+        #: the inputs of consumers that the next look asks about
+        self._consumed: list[Route[Any]] = []
         scope.defer(self._check_published)
 
     def look_soon(self) -> None:
@@ -61,6 +63,12 @@ class Hints:
         if not self._is_due and not self._me.quiet:
             self._is_due = True
             self._scope.spawn_threadsafe("look", self._look)
+
+    def consuming(self, route: Route[Any]) -> None:
+        """Have a look at the input of a new consumer. Any thread may call it."""
+        if len(self._consumed) < ASKED_MAX and not self._me.quiet:
+            self._consumed.append(route)
+        self.look_soon()
 
     def sharing_durably(self, route: Route[Any]) -> None:
         """Warn if a route gets its first bridge after events were published on it."""
@@ -109,7 +117,11 @@ class Hints:
         # Without voters there is nothing to say. Other parts report that.
         with contextlib.suppress(MeshfoldError):
             for reader in list(islice(idle, ASKED_MAX)):
-                await self._explain(reader)
+                is_live = reader is self._bridges.incoming.get(reader.route.address)
+                reader.hint = await self._explain(reader.route, is_live=is_live) or reader.hint
+            while self._consumed:
+                if self._is_new(route := self._consumed.pop()):
+                    await self._explain(route, is_live=False)
             for route in self._unread()[:ASKED_MAX]:
                 if (await self._find(route)).is_shared and not self._bridges.is_read(route.address):
                     self._warn(
@@ -135,17 +147,17 @@ class Hints:
         self._asked.add(route.address)
         return await self._voters.ask_once(FIND_ROUTE, FindRoute(route.address))
 
-    async def _explain(self, reader: Bridge) -> None:
-        route = reader.route
+    async def _explain(self, route: Route[Any], *, is_live: bool) -> str:
+        """Return why a route brings nothing; empty if it has a producer."""
         answer = await self._find(route)
         similar = answer.similar
-        if reader is not self._bridges.incoming.get(route.address):
+        if not is_live:
             if (await self._voters.ask_once(DURABLE_STATE, AskState(route.address, None))).state is not None:
-                return
+                return ""
             stored = await self._voters.ask_once(DURABLE_ROUTES, ListRoutes())
             similar = [*similar, *(listed.address for listed in stored.routes)]
         if answer.is_shared:
-            return
+            return ""
         names = [_name(Address.parse(address)) for address in similar]
         nearest = difflib.get_close_matches(_name(route.addr), names, n=1, cutoff=LIKENESS_MIN)
         guess = (
@@ -153,9 +165,10 @@ class Hints:
             if nearest
             else "its producer has to run, and use node.publish or node.share"
         )
-        reader.hint = f"no node shares {route.text}; {guess}"
+        hint = f"no node shares {route.text}; {guess}"
         if nearest:
-            self._warn(reader.hint)
+            self._warn(hint)
+        return hint
 
 
 def _name(address: Address) -> str:

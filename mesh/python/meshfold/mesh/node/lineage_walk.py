@@ -105,7 +105,10 @@ class LineageWalk:
             return structs.replace(unknown, cut=True)
         if producer not in self._silent:
             try:
-                return await self._ask(producer, event, depth - 1) or unknown
+                answer = await self._ask(producer, event, depth - 1) or unknown
+                return (
+                    answer if answer.known else structs.replace(answer, route=answer.route or unknown.route)
+                )
             except MeshfoldError as error:
                 self._silent[producer] = f"{unknown.node}: {error}"
         return structs.replace(unknown, silent=[self._silent[producer]])

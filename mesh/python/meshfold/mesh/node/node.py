@@ -53,13 +53,13 @@ from meshfold.mesh.telemetry import TelemetrySettings
 
 if TYPE_CHECKING:
     from meshfold.mesh.consumers.consumer import Consumer
+    from meshfold.mesh.consumers.options import ConsumerOptions
     from meshfold.mesh.live.handler_spec import HandlerSpec
     from meshfold.mesh.node.administration import Administration
     from meshfold.mesh.node.network_host import NetworkHost
     from meshfold.mesh.node.pipes import Pipes
     from meshfold.mesh.node.replica import ReplicaProcess
     from meshfold.mesh.node.shared_handlers import NodeBeside
-    from meshfold.mesh.store.options import ReadOptions
 
 __all__ = ("Node",)
 
@@ -160,8 +160,8 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         return self._replica.handlers.add_pipeline(session, what, start)
 
     def _run_handler(
-        self, session: Session, r: Route[Any], spec: HandlerSpec, options: ReadOptions | None
-    ) -> Bridge:
+        self, session: Session, r: Route[Any], spec: HandlerSpec, options: ConsumerOptions | None
+    ) -> Bridge | Consumer:
         if self._replica is None:
             return session.run_handler(r, spec, options)
         return self._replica.handlers.add(session, r, spec, options)

@@ -18,7 +18,7 @@ from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.lineage_walk import LineageWalk
 from meshfold.mesh.presence.discovery import Discovery
 from meshfold.mesh.protocol.call import Call
-from meshfold.mesh.protocol.lineage import DEPTH_MAX, EVENTS_MAX, SITE_WHY, WHY, AskWhy, Cause
+from meshfold.mesh.protocol.lineage import DEPTH_MAX, EVENTS_MAX, SITE_WHY, WHY, AskWhy, Cause, unknown_event
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.security import Identity
@@ -52,7 +52,7 @@ class Producers:
 
     async def causes(self, event: str, depth: int = DEPTH_MAX) -> Cause:
         """Return the tree of causes in this mesh, beginning at this node. Raises as `LineageWalk.walk`."""
-        tasks = {runner.definition.name.text: runner.graph for runner in self._failover.runners()}
+        tasks = self._failover.task_graphs()
         return await LineageWalk(self._me.graph, tasks, self._directory.name_of, self._ask_producer).walk(
             event, depth
         )
@@ -67,10 +67,21 @@ class Producers:
         if identity is None or not directory.alive(producer):
             identity = await self._discovery.find(id=producer.hex())
         if identity is None and directory.lookup(producer) is None:
-            identity = await self._discovery.find_runner(producer)
+            return await self._ask_task(producer, event, depth)
         if identity is None or self._me.is_ours(identity):
             return None
         return await self._ask(identity, WHY, event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
+
+    async def _ask_task(self, producer: bytes, event: str, depth: int) -> Cause | None:
+        """If its node does not know the event, the answer still names the task."""
+        task = await self._discovery.find_task(producer)
+        if not task.node:
+            return None
+        identity = await self._discovery.find(id=task.node_id)
+        answer = None
+        if identity is not None and not self._me.is_ours(identity):
+            answer = await self._ask(identity, WHY, event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
+        return answer or structs.replace(unknown_event(event, task.node), task=task.task or None)
 
     async def _ask(
         self, node: Identity, call: Call[AskWhy, Cause], event: str, depth: int, timeout_s: float

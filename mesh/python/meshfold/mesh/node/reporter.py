@@ -38,7 +38,15 @@ from meshfold.mesh.protocol.problem import (
     shortlist,
     without_free_text,
 )
-from meshfold.mesh.protocol.report import AskReport, DiskSpace, MemberRow, Report, SavedTask, VoterReport
+from meshfold.mesh.protocol.report import (
+    AskReport,
+    DiskSpace,
+    MemberRow,
+    Report,
+    SavedTask,
+    TaskRow,
+    VoterReport,
+)
 from meshfold.mesh.protocol.route_rows import AskRows
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.voter.ending_rights import ending_rights
@@ -53,6 +61,8 @@ __all__ = ("Reporter",)
 #: From this number of rows on, their sums are used again, for a second for each of that many rows. Otherwise a console that
 #: asks every few seconds would take most of the node's time.
 MANY_ROWS: Final = 1000
+#: Tasks in a report for another member.
+TASKS_MAX: Final = 256
 
 
 class _Sums(NamedTuple):
@@ -163,7 +173,7 @@ class Reporter:
                 sight.may_read_address(bridge.route.addr) for bridge in self._bridges.outgoing.values()
             ),
             totals=sums.totals,
-            work=[row for row in self._failover.task_rows() if sight.may_read(row.route)],
+            work=self._task_rows(sender, sight),
             connectors=[row for row in connectors if sight.may_read(row.route)],
             declares=self._failover.declared(),
             campaigns=self._failover.electorate.campaigns(),
@@ -172,6 +182,13 @@ class Reporter:
             voter=voter,
             links=self._links(sender),
         )
+
+    def _task_rows(self, sender: Identity, sight: GrantedSight) -> list[TaskRow]:
+        rows = [row for row in self._failover.task_rows() if sight.may_read(row.route)]
+        if len(rows) <= TASKS_MAX or self._me.is_ours(sender):
+            return rows
+        rows.sort(key=lambda row: (not row.gauges.get("dead_letters"), not row.counters.get("missed")))
+        return rows[:TASKS_MAX]
 
     async def _sums_for(self, sender: Identity, sight: GrantedSight) -> _Sums:
         me = self._me
@@ -219,8 +236,8 @@ class Reporter:
         if led is None:
             return VoterReport([control.status()])
         saved = [
-            SavedTask(task.text, task.election, journal, behind)
-            for journal, behind in self._voter.task_lags().items()
+            SavedTask(task.text, task.election, journal)
+            for journal in self._voter.journals()
             if (task := TaskName.of_journal(journal)) is not None and sight.may_read(journal)
         ]
         return VoterReport([control.status(), *led], True, saved)

@@ -32,7 +32,7 @@ def answer_event_search(me: ThisNode, trust: MeshTrust, responder: Responder, fa
         sight.require_member()
         causes = Causes(asked.caused_by)
         wanted = EventFilter() if causes.ids else EventFilter.of(asked.route, asked.trace, asked.correlation)
-        tasks = {runner.graph.producer: runner.definition.name.text for runner in failover.runners()}
+        tasks = {graph.producer: name for name, graph in failover.task_graphs().items()}
         # In a thread, because a route may retain many events.
         events = await asyncio.to_thread(_search, failover.graphs(), wanted, causes)
         shown = [event for event in events if sight.may_read_address(event.route.addr)]

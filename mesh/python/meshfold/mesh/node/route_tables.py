@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from functools import cached_property
-from typing import Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import msgspec
 
@@ -34,6 +34,9 @@ from meshfold.mesh.protocol.route_rows import (
 )
 from meshfold.mesh.telemetry import Recorder
 from meshfold.security import Identity
+
+if TYPE_CHECKING:
+    from meshfold.mesh.consumers.runner import TaskRunner
 
 __all__ = ("RouteTables",)
 
@@ -132,7 +135,7 @@ class _Tables:
         #: the ids of the schemas that the rows so far have brought along
         self._described: set[str] = set()
         self._runners = failover.runners()
-        self._graphs = failover.graphs()
+        self._task_graphs = failover.task_graphs()
         self._outboxes = {row.route: row for row in outboxes()} if "outboxes" in asked.sections else {}
 
     def route_names(self) -> list[str]:
@@ -194,18 +197,20 @@ class _Tables:
 
     @cached_property
     def _task_flow(self) -> dict[str, list[FlowRow]]:
-        directory = self._directory
-        return _grouped(
-            (row.route, row)
-            for runner in self._runners
-            for row in _with_producers(directory, runner.flow(self._me.name))
-        )
+        return _grouped((row.route, row) for runner in self._runners for row in self._flow_of(runner))
+
+    def _flow_of(self, runner: TaskRunner) -> list[FlowRow]:
+        rows = _with_producers(self._directory, runner.flow(self._me.name))
+        event = runner.latest() if self._asked.values else None
+        if event is None or not self._sight.sees(Action.PAYLOAD_OPEN, runner.definition.inputs[0].addr):
+            return rows
+        return [msgspec.structs.replace(row, latest=short_event(event)) for row in rows]
 
     @cached_property
     def _edges(self) -> dict[str, list[tuple[str | None, EdgeInfo]]]:
         """The readers inside the graphs, each with the name of its task."""
         graphs: dict[str | None, Graph] = {None: self._me.graph}
-        graphs |= {runner.definition.name.text: runner.graph for runner in self._runners}
+        graphs.update(self._task_graphs.items())
         edges = ((task, edge) for task, graph in graphs.items() for edge in graph.flow.edges())
         return _grouped(
             (edge.route.text, (task, edge)) for task, edge in edges if edge.kind not in ("tap", "placeholder")
@@ -234,7 +239,10 @@ class _Tables:
         route = self._routes.get(name)
         if route is None:
             return []
-        known = ((graph.flow, graph.flow.route(route.tag)) for graph in self._graphs)
+        known = (
+            (graph.flow, graph.flow.route(route.tag))
+            for graph in (self._me.graph, *self._task_graphs.values())
+        )
         row = RouteRow(
             route=name,
             address=route.address,

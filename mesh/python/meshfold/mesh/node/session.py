@@ -78,6 +78,9 @@ if TYPE_CHECKING:
 
     from meshfold.consensus import Fence
     from meshfold.core.model.policy import FlowPolicy
+    from meshfold.mesh.consumers.consumer import Consumer
+    from meshfold.mesh.consumers.handlers.handler_runner import HandlerDefinition
+    from meshfold.mesh.consumers.options import ConsumerOptions
     from meshfold.mesh.live.handler_spec import HandlerSpec
     from meshfold.mesh.node.calls import Calls
     from meshfold.mesh.node.network_host import NetworkHost
@@ -192,6 +195,7 @@ class Session:
         stages.work.defer(payloads.close)
         self.clients = _Clients(writes, payloads)
         self.failover = self._create_failover()
+        stages.handlers.defer(self.failover.close_handlers)
         bridges.on_producer_ended(self.failover.producer_ended)
         self._answer_queries()
 
@@ -462,27 +466,35 @@ class Session:
         if not self.me.quiet:
             self.presence.durability.add(use, route, is_closed)
 
-    def run_handler(self, route: Route[Any], spec: HandlerSpec, options: ReadOptions | None) -> Bridge:
+    def run_handler(
+        self, route: Route[Any], spec: HandlerSpec, options: ConsumerOptions | None
+    ) -> Bridge | Consumer:
         """Start a handler. See `Node.on`.
 
-        :param options: None for a live route
+        :param options: None for a live route, and for latest values
         """
+        if options is not None:
+            from meshfold.mesh.consumers.handlers.handler_runner import HandlerDefinition
+
+            return self.start_handler(HandlerDefinition(options, route, spec))
+
         from meshfold.mesh.node.live_handler import LiveHandler
+        from meshfold.mesh.store.options import ReadOptions
+
+        def read() -> Bridge | None:
+            latest = ReadOptions("latest", None, None) if route.latest else None
+            return None if self.bridges.reading_the_store(route) else self.read(route, latest)
 
         self.presence.hints.look_soon()
         self.trust.require(Action.META_READ, route)
-        scope = self._stages.handlers
-        if options is None or route.latest:
+        return LiveHandler(self.me.graph, self.records.recorder, self._stages.handlers, route, spec, read)
 
-            def read() -> Bridge | None:
-                return None if self.bridges.reading_the_store(route) else self.read(route, options)
-
-            return LiveHandler(self.me.graph, self.records.recorder, scope, route, spec, read)
-        routes = self.store.routes
-        routes.require_free_name(route, options)
-        handler = routes.handle(scope, route, options, spec)
-        routes.reserve_name(route, options, handler)
-        return self._checked("reads", handler)
+    def start_handler(self, task: HandlerDefinition) -> Consumer:
+        """Start a handler of a durable route, or a sink. Raises as `Node.on`."""
+        consumer = self.failover.consumers.start(task.options, [task])
+        self.presence.hints.consuming(task.route)
+        self.check_durability("reads", task.route, lambda: consumer.state == "closed")
+        return consumer
 
     def site_parts(self) -> Parts:
         """Return the parts that links between sites need."""

@@ -13,6 +13,7 @@ import inspect
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
@@ -20,18 +21,18 @@ from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import Backoff
 from meshfold.core.durations import Duration, to_seconds
-from meshfold.core.errors import MeshfoldError, WiringError
+from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.base.supervised import State, Supervised
 from meshfold.mesh.consumers.consumer import Consumer, TaskStatus
-from meshfold.mesh.live import Bridge
+from meshfold.mesh.consumers.options import ConsumerOptions, name_in_use
 from meshfold.mesh.live.handler_spec import HandlerSpec
 from meshfold.mesh.member.enrolment.replica_folder import replica_lock, try_lock
+from meshfold.mesh.node.handling import Handler
 from meshfold.mesh.node.pipes import Pipes
 from meshfold.mesh.store.lazy_store import LazyStore
-from meshfold.mesh.store.options import ReadOptions
 
 if TYPE_CHECKING:
     from meshfold.mesh.node.session import Session
@@ -66,64 +67,10 @@ class _Finishing:
         yield from self._store.wait_for_outputs().__await__()
 
 
-class _SharedHandler(Bridge):
-    """A handler as one replica has it. It is ready at once while another replica runs the handlers."""
+class _SharedConsumer(Supervised, Consumer):
+    """A handler or a pipeline as one replica has it. It is ready immediately while another replica runs the handlers."""
 
-    def __init__(
-        self, scope: Scope, route: Route[Any], start: Callable[[Session], Bridge], on_end: Callable[[], None]
-    ) -> None:
-        super().__init__(route, scope)
-        self._start = start
-        #: the newest run, and the node that has it
-        self._run: Bridge | None = None
-        self._member: Session | None = None
-        self._scope.defer(on_end)
-        self._scope.defer(self._close_run)
-
-    def run_on(self, member: Session) -> None:
-        """Handle events as the member, unless it does that already."""
-        if member is not self._member and not self._scope.closing:
-            try:
-                self._run = self._start(member)
-            except MeshfoldError as error:
-                self._fail(error)
-                self._scope.report("starting", f"a handler of {self.route.text} does not run: {error}")
-            else:
-                self._member = member
-                self._scope.clear("starting")
-                self._recover()
-
-    def stand_by(self) -> None:
-        """Note that this replica does not run the handlers."""
-        self._become_ready()
-
-    @property
-    def state(self) -> State:
-        """`starting`, `ready`, `failed` or `closed`."""
-        return self._state if self._run is None else self._run.state
-
-    async def _wait_ready(self, timeout_s: float) -> Self:
-        await super()._wait_ready(timeout_s)
-        if self._run is not None:
-            await self._run.ready(timeout_s)
-        return self
-
-    @property
-    def counters(self) -> dict[str, Any]:
-        """See `Handler.counters`. They are 0 while another replica runs the handlers."""
-        if self._run is None:
-            return {"handled": 0, "failed": 0, "waiting": 0, "dead_letters": 0, "given_up": 0, "dropped": {}}
-        return self._run.counters
-
-    async def _close_run(self) -> None:
-        if self._run is not None:
-            await self._run.close()
-
-
-class _SharedPipeline(Supervised, Consumer):
-    """A pipeline as one replica has it. It is ready immediately while another replica runs the handlers."""
-
-    def __init__(self, scope: Scope, what: str, start: Callable[[Pipes], Consumer]) -> None:
+    def __init__(self, scope: Scope, what: str, start: Callable[[NodeBeside], Consumer]) -> None:
         super().__init__(scope, what)
         self.name = what.removeprefix("the consumer ")
         self._start = start
@@ -136,7 +83,7 @@ class _SharedPipeline(Supervised, Consumer):
         """Run as the member, unless it does that already."""
         if member is not self._member and not self._scope.closing:
             try:
-                self._run = self._start(member.pipes)
+                self._run = self._start(member)
             except MeshfoldError as error:
                 self._fail(error)
                 self._scope.report("starting", f"{self._what} does not run: {error}")
@@ -194,9 +141,7 @@ class SharedHandlers:
         self._lock = replica_lock(replicas, "handling")
         self._list = replicas / "handlers"
         self._run_member = run_member
-        #: by `NAME of ROUTE`
-        self._handlers: dict[str, _SharedHandler] = {}
-        self._pipelines: list[_SharedPipeline] = []
+        self._consumers: list[_SharedConsumer] = []
         self._scope: Scope | None = None
         self._missed = 0
 
@@ -206,15 +151,15 @@ class SharedHandlers:
         return bool(self._keys())
 
     def _keys(self) -> list[str]:
-        return [
-            *self._handlers,
-            *(pipeline.name for pipeline in self._pipelines if pipeline.state != "closed"),
-        ]
+        return [consumer.name for consumer in self._consumers if consumer.state != "closed"]
 
     def add_pipeline(self, replica: Session, what: str, start: Callable[[Pipes], Consumer]) -> Consumer:
         """Declare a pipeline, which `start` runs on the node of the member."""
-        self._pipelines.append(pipeline := _SharedPipeline(self._scope_in(replica), what, start))
-        return pipeline
+        return self._add(replica, what, lambda member: start(member.pipes))
+
+    def _add(self, replica: Session, what: str, start: Callable[[NodeBeside], Consumer]) -> Consumer:
+        self._consumers.append(consumer := _SharedConsumer(self._scope_in(replica), what, start))
+        return consumer
 
     def _scope_in(self, replica: Session) -> Scope:
         is_first = self._scope is None
@@ -225,26 +170,26 @@ class SharedHandlers:
         return scope
 
     def add(
-        self, replica: Session, route: Route[Any], spec: HandlerSpec, options: ReadOptions | None
-    ) -> Bridge:
+        self, replica: Session, route: Route[Any], spec: HandlerSpec, options: ConsumerOptions | None
+    ) -> Consumer:
         """Declare a handler. Takes and raises what `Session.run_handler` does."""
-        key = f"{spec.name} of {route.text}"
-        if key in self._handlers:
-            raise WiringError(f"there is a handler {key} already", fix="pass another name=", item="name")
+        name = f"{spec.name} of {route.text}" if options is None else options.name
+        if name in self._keys():
+            raise name_in_use(name, "handler")
         replica.trust.require(Action.META_READ, route)
         finishing = dataclasses.replace(
             spec, function=lambda argument: _Finishing(spec.function(argument), replica.store)
         )
-        handler = self._handlers[key] = _SharedHandler(
-            self._scope_in(replica),
-            route,
-            lambda member: member.run_handler(route, finishing, options),
-            lambda: self._remove(key),
+        return self._add(
+            replica,
+            f"the consumer {name}",
+            lambda member: Handler(
+                spec.function,
+                name,
+                member.session.run_handler(route, finishing, options),
+                partial(Reply, loop=replica.scope.loop),
+            ),
         )
-        return handler
-
-    def _remove(self, key: str) -> None:
-        del self._handlers[key]
 
     def _begin(self, scope: Scope) -> None:
         scope.retrying("handling", lambda: self._take_over(scope), BACKOFF, problem="the handlers wait")
@@ -260,13 +205,11 @@ class SharedHandlers:
         async with self._run_member() as member:
             scope.clear("handling")
             while True:
-                for pipeline in list(self._pipelines):
-                    if pipeline.state == "closed":
-                        self._pipelines.remove(pipeline)
+                for consumer in list(self._consumers):
+                    if consumer.state == "closed":
+                        self._consumers.remove(consumer)
                     else:
-                        pipeline.run_on(member)
-                for handler in list(self._handlers.values()):
-                    handler.run_on(member.session)
+                        consumer.run_on(member)
                 if listed != self._keys():
                     listed = self._keys()
                     with contextlib.suppress(OSError):
@@ -274,10 +217,8 @@ class SharedHandlers:
                 await asyncio.sleep(LOOK_S)
 
     def _stand_by(self) -> None:
-        for handler in list(self._handlers.values()):
-            handler.stand_by()
-        for pipeline in list(self._pipelines):
-            pipeline.stand_by()
+        for consumer in list(self._consumers):
+            consumer.stand_by()
 
     def _check_list(self, scope: Scope) -> None:
         """Report the handlers that this replica has, and the one that runs the handlers has not."""

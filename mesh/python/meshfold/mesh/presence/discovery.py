@@ -25,9 +25,9 @@ from meshfold.mesh.presence.introductions import Introductions
 from meshfold.mesh.presence.member_subscriber import Everyone, MemberSubscriber
 from meshfold.mesh.presence.saved_contacts import SavedContacts
 from meshfold.mesh.protocol.call import Call, RequestT
+from meshfold.mesh.protocol.consumers import CONSUMER_PRODUCER, FindProducer, ProducingTask
 from meshfold.mesh.protocol.contacts import CONTACTS, HEARTBEAT, ContactPage, FindContacts, FollowOwner
 from meshfold.mesh.protocol.discovery import ALIVE, FIND_MEMBER, FindMember, FoundMember, MemberChanges
-from meshfold.mesh.protocol.elections import TASK_RUNNER, TaskProducer
 from meshfold.mesh.protocol.paging import pages
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
@@ -198,10 +198,9 @@ class Discovery:
         member = await self._ask_any(FIND_MEMBER, FindMember(name, id))
         return self._trust.directory.admit(member.identity) if member.identity else None
 
-    async def find_runner(self, producer: bytes) -> Identity | None:
-        """Return the living member that runs the task with a producer id, or None. Raises as `VoterClient.ask`."""
-        runner = await self._voter_client.ask(TASK_RUNNER, TaskProducer(producer))
-        return await self.find(id=runner.id) if runner.id else None
+    async def find_task(self, producer: bytes) -> ProducingTask:
+        """Return the task with a producer id, and the node that has run it last. Raises as `VoterClient.ask`."""
+        return await self._voter_client.ask(CONSUMER_PRODUCER, FindProducer(producer))
 
     async def everyone(self) -> Everyone:
         """Return the members as the voters know them. If no voter answers, those that this node or its folder knows.

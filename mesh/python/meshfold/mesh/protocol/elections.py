@@ -16,8 +16,6 @@ __all__ = (
     "GROUP_LEADER",
     "GROUP_STEP_DOWN",
     "REPORT_BYTES_MAX",
-    "TASK_RUNNER",
-    "WORK_LIST",
     "WORK_ROSTER",
     "Campaign",
     "CampaignResult",
@@ -29,10 +27,7 @@ __all__ = (
     "Leader",
     "Resigned",
     "StepDown",
-    "TaskProducer",
-    "WithTask",
     "WonLease",
-    "WorkList",
 )
 
 
@@ -117,12 +112,6 @@ class GroupRow(Record, frozen=True, omit_defaults=True):
     voters: tuple[str, ...] = ()
 
 
-class TaskProducer(Record, frozen=True):
-    """Names a task by the producer id of its events."""
-
-    producer: bytes
-
-
 class CandidateReport(ChangeRequest, frozen=True):
     """Says that the sender is a candidate for a work."""
 
@@ -136,18 +125,6 @@ class CandidateReports(Record, frozen=True):
     """The last report of each candidate of a work, by name of its node."""
 
     reports: dict[str, bytes]
-
-
-class WithTask(Record, frozen=True):
-    """Asks for the works in which a task with this name runs."""
-
-    task: str
-
-
-class WorkList(Record, frozen=True):
-    """Names of works."""
-
-    works: list[str]
 
 
 ELECTION_CAMPAIGN: Final = Call(
@@ -206,15 +183,6 @@ GROUP_STEP_DOWN: Final = Call(
     repeatable=False,
     changes_mesh=True,
 )
-TASK_RUNNER: Final = Call(
-    "task_runner",
-    TaskProducer,
-    Leader,
-    answered_by="leader",
-    timeout_s=3.0,
-    repeatable=True,
-    changes_mesh=False,
-)
 WORK_ROSTER: Final = Call(
     "work_roster",
     CandidateReport,
@@ -224,7 +192,4 @@ WORK_ROSTER: Final = Call(
     repeatable=True,
     changes_mesh=True,
     is_frequent=True,
-)
-WORK_LIST: Final = Call(
-    "work_ls", WithTask, WorkList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
 )

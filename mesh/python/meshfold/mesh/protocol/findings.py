@@ -9,6 +9,7 @@ from typing import Final
 from msgspec import structs
 
 from meshfold.mesh.base.durations import duration_text
+from meshfold.mesh.protocol.consumers import task_label
 from meshfold.mesh.protocol.figures import TEXT_CHARS_MAX
 from meshfold.mesh.protocol.flow_totals import backlogs_of, behind_text, reader_of
 from meshfold.mesh.protocol.leaders import answering_voters, control_of, groups_of
@@ -189,16 +190,13 @@ def _of_link(name: str, link: LinkSummary) -> Iterator[Problem]:
 def _of_dead_letters(report: Report) -> Iterator[Problem]:
     for row in report.work:
         if count := row.gauges.get("dead_letters"):
-            text = f"{report.name}: {row.work}/{row.task} has dead letters: {count}"
-            fix = f"see `meshfold work show {row.work}`, then use `work redrive` or `work discard`"
-            if row.task == "queue":
-                text = f"{report.name}: the queue {row.work} has dead letters: {count}"
-                fix = (
-                    f"see `meshfold queue show {row.work}`, then use `queue redrive`, or `queue purge --dead`"
-                )
+            label = task_label(row.work, row.task)
+            text = f"{report.name}: the consumer {label} has dead letters: {count}"
+            node = "" if row.failover else f" --node {report.name}"
+            fix = f"see `meshfold consumer show {row.work}{node}`, then use `consumer redrive` or `consumer discard`"
             if row.gauges.get("dead_letters_full"):
-                text += "; its dead-letter store is full, so it waits until some are redriven or removed"
-            yield Problem(ProblemKind.DEAD_JOBS, report.name, row.work, text, fix)
+                text += "; its dead-letter store is full, so it waits until some are redriven or discarded"
+            yield Problem(ProblemKind.DEAD_LETTERS, report.name, label, text, fix)
 
 
 def _of_losses(report: Report) -> Iterator[Problem]:
@@ -214,7 +212,8 @@ def _of_losses(report: Report) -> Iterator[Problem]:
         counters = Counter(row.counters)
         task = f"{row.work}/{row.task}"
         losses = {
-            "exceptions": counters["failed"],
+            # Those of handlers and sinks are problems while they are retried.
+            "exceptions": 0 if row.kind in ("handler", "sink") else counters["failed"],
             "events missed in the store": counters["missed"] - counters["recovered"],
             "commits lost": counters["lost_commits"],
         }

@@ -47,7 +47,7 @@ class ProblemKind(StrEnum):
     LOAD = "load"
     FAILURES = "failures"
     TASKS = "tasks"
-    DEAD_JOBS = "dead_jobs"
+    DEAD_LETTERS = "dead_letters"
     SPANS = "spans"
     UNEXPLAINED = "unexplained"
     LINK = "link"

@@ -8,6 +8,7 @@ import msgspec
 
 from meshfold.core.flow.mailbox import GroupSnapshot
 from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+from meshfold.mesh.protocol.consumers import LetterRow
 
 __all__ = (
     "DELAY_S_MAX",
@@ -17,15 +18,12 @@ __all__ = (
     "QUEUE_LEASE",
     "QUEUE_LEAVE",
     "QUEUE_PURGE",
-    "QUEUE_REDRIVE",
     "QUEUE_SETTLE",
-    "QUEUE_SHOW",
     "REASON_CHARS_MAX",
     "SILENT_S",
     "TASK",
     "Cancel",
     "Cancelled",
-    "DeadJob",
     "JobLease",
     "LeaseQuery",
     "Leased",
@@ -35,11 +33,8 @@ __all__ = (
     "PurgeQueue",
     "QueuePurged",
     "QueueSnapshot",
-    "Redrive",
-    "Redriven",
     "SettleQuery",
     "Settled",
-    "ShowQueue",
 )
 
 #: The name of a queue's only task.
@@ -141,20 +136,6 @@ class Settled(Record, frozen=True):
     refused: list[int] = []
 
 
-class ShowQueue(Record, frozen=True):
-    """`queue_show`."""
-
-    queue: str
-
-
-class DeadJob(Record, frozen=True):
-    """A job that a group could not process. `job` is its event id."""
-
-    job: str
-    group: str
-    reason: str
-
-
 class QueueSnapshot(Record, frozen=True):
     """The present state of a queue.
 
@@ -164,7 +145,7 @@ class QueueSnapshot(Record, frozen=True):
     :param delayed: how many of them wait for their time, or behind a backoff. With several groups, the highest such number
     :param oldest_age: seconds since the oldest of them entered the queue
     :param dead: the number of dead letters
-    :param dead_letters: the newest 100 of them
+    :param dead_letters: the newest 100 of them, each with its `event` id, `group`, `reason`, `attempts` and `at_ms`
     :param counters: those of `TaskStatus`, jobs that `expired` or were `redriven`, `cancelled` or `purged`, and
         `cancellations_dropped`: those that had to make room for newer ones
     """
@@ -178,24 +159,8 @@ class QueueSnapshot(Record, frozen=True):
     oldest_age: float
     groups: tuple[GroupSnapshot, ...]
     dead: int
-    dead_letters: tuple[DeadJob, ...]
+    dead_letters: tuple[LetterRow, ...]
     counters: dict[str, int]
-
-
-class Redrive(ChangeRequest, frozen=True):
-    """`queue_redrive`: deliver dead letters again."""
-
-    queue: str
-    #: identifies a redrive, so that it happens once
-    request: Annotated[str, msgspec.Meta(max_length=32)]
-    #: the ids of the jobs to redrive; None for all
-    jobs: list[str] | None = None
-
-
-class Redriven(Record, frozen=True):
-    """How many jobs are back in the queue."""
-
-    redriven: int
 
 
 class Cancel(ChangeRequest, frozen=True):
@@ -217,7 +182,6 @@ class PurgeQueue(ChangeRequest, frozen=True):
     """`queue_purge`: remove jobs and dead letters for a moment. Repeat it until it has `finished`."""
 
     queue: str
-    only_dead: bool = False
 
 
 class QueuePurged(Record, frozen=True):
@@ -243,15 +207,6 @@ QUEUE_SETTLE: Final = Call(
 QUEUE_LEAVE: Final = Call(
     "queue_leave", LeaveQuery, Nothing, answered_by="node", timeout_s=4.0, repeatable=True, changes_mesh=True
 )
-QUEUE_SHOW: Final = Call(
-    "queue_show",
-    ShowQueue,
-    QueueSnapshot,
-    answered_by="node",
-    timeout_s=4.0,
-    repeatable=True,
-    changes_mesh=False,
-)
 QUEUE_CANCEL: Final = Call(
     "queue_cancel", Cancel, Cancelled, answered_by="node", timeout_s=4.0, repeatable=True, changes_mesh=True
 )
@@ -263,7 +218,4 @@ QUEUE_PURGE: Final = Call(
     timeout_s=4.0,
     repeatable=True,
     changes_mesh=True,
-)
-QUEUE_REDRIVE: Final = Call(
-    "queue_redrive", Redrive, Redriven, answered_by="node", timeout_s=4.0, repeatable=True, changes_mesh=True
 )

@@ -10,7 +10,8 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from meshfold.mesh.protocol.call import Call, Count, Record
+from meshfold.mesh.protocol.call import Call, Record
+from meshfold.mesh.protocol.consumers import ConsumerKind
 from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.figures import Counts, ElectionName, Figure, Measure, Name, VersionText
 from meshfold.mesh.protocol.flow_totals import FlowTotals
@@ -49,12 +50,14 @@ class MemberRow(Record, frozen=True):
 class TaskRow(Record, frozen=True):
     """A task that a node runs. Its counters outlast a takeover."""
 
-    #: its journal. Only members that may read the journal see the row
+    #: its journal, or without failover its first input. Only members that may read that see the row
     route: Name
     work: ElectionName
     task: ElectionName
     counters: Counts
     gauges: Counts
+    kind: ConsumerKind = "pipeline"
+    failover: bool = True
 
 
 class ConnectorRow(Record, frozen=True):
@@ -78,8 +81,6 @@ class SavedTask(Record, frozen=True):
     task: Name
     election: Name
     journal: Name
-    #: the most events that it is behind its inputs. None if that is not known, as for a partition
-    behind: Count | None = None
 
 
 class VoterReport(Record, frozen=True):
@@ -145,6 +146,7 @@ class Report(Record, frozen=True, kw_only=True):
     #: problems can be a second old for each thousand routes
     shared: Figure = 0
     totals: FlowTotals = FlowTotals()
+    #: the tasks that it runs. Another member gets a limited number, those with dead letters or losses first
     work: list[TaskRow] = []
     connectors: list[ConnectorRow] = []
     #: the names of the work that it declares, whether that runs, waits or has failed

@@ -25,7 +25,6 @@ __all__ = (
     "DURABLE_FOLLOW",
     "DURABLE_GENERATION",
     "DURABLE_KEEP",
-    "DURABLE_PROGRESS",
     "DURABLE_PROVE",
     "DURABLE_PULL",
     "DURABLE_PURGE",
@@ -59,7 +58,6 @@ __all__ = (
     "FollowRoutes",
     "Following",
     "Generation",
-    "InputProgress",
     "Keep",
     "ListRoutes",
     "ListedRoute",
@@ -78,7 +76,6 @@ __all__ = (
     "StateAnswer",
     "StoreSummary",
     "StoreUsage",
-    "TaskProgress",
     "Trim",
     "Trimmed",
     "WantedRetention",
@@ -399,22 +396,6 @@ class Trim(ChangeRequest, frozen=True):
     mark: Count = 0
 
 
-class InputProgress(Record, frozen=True, forbid_unknown_fields=True):
-    """The events of a route that a task has passed, as the voters count in a generation of the stream."""
-
-    route: RouteName
-    generation: Annotated[str, msgspec.Meta(max_length=64)]
-    passed: Count
-
-
-class TaskProgress(ChangeRequest, frozen=True):
-    """The query `durable_progress`: how far the task with a journal had read at a commit."""
-
-    journal: str
-    commit: Count
-    inputs: Annotated[list[InputProgress], msgspec.Meta(max_length=ROUTES_MAX)]
-
-
 class Trimmed(Record, frozen=True):
     """Whether the entries were removed."""
 
@@ -623,15 +604,6 @@ DURABLE_CHECK: Final = Call(
 )
 DURABLE_TRIM: Final = Call(
     "durable_trim", Trim, Trimmed, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=True
-)
-DURABLE_PROGRESS: Final = Call(
-    "durable_progress",
-    TaskProgress,
-    Nothing,
-    answered_by="leader",
-    timeout_s=5.0,
-    repeatable=True,
-    changes_mesh=True,
 )
 DURABLE_PURGE: Final = Call(
     "durable_purge", Purge, Purged, answered_by="leader", timeout_s=15.0, repeatable=False, changes_mesh=True

@@ -1,4 +1,4 @@
-"""`CursorRead`: the base of the bridges that read every event of a route: into the graph, or for a handler."""
+"""`CursorRead`: the base of the bridges that read every event of a route into a graph."""
 
 from __future__ import annotations
 
@@ -9,20 +9,17 @@ from typing import Any, Final
 
 from meshfold.core import Graph, Route
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
-from meshfold.mesh.protocol.readers import ReaderOrder
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.cursor import Cursor
 from meshfold.mesh.store.incoming import DurableRead
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.progress import OpenBatch
-from meshfold.mesh.store.registration import Registration
 
 __all__ = ("CursorRead",)
 
@@ -49,17 +46,9 @@ class CursorRead(DurableRead):
     ) -> None:
         super().__init__(graph or me.graph, me.clock, records.refusals, scope, log, route, options)
         self._problems = records.problems
-        self.cursor = Cursor(me, self._scope, log, committer, route, options)
-        self.registration = Registration(self._scope, log, self.cursor.note)
-        #: why the last order was refused
-        self.refusal = ""
+        self.cursor = Cursor(self._scope, log, committer, route, options)
         #: it has taken all that was stored before this time of the event loop. None until it has caught up
         self.read_until_s: float | None = None
-
-    @property
-    def has_begun(self) -> bool:
-        """Whether its position and its dead letters are loaded."""
-        return self._follower is not None
 
     @abstractmethod
     async def _begin(self) -> None:
@@ -73,10 +62,6 @@ class CursorRead(DurableRead):
     async def _take(self, opened: OpenBatch, taints: list[Taint]) -> None:
         """Hand the events to the user's code. Raises `SchemaMismatch` or `DecodeError` if the pending ones cannot be used."""
 
-    @abstractmethod
-    async def _obey(self, order: ReaderOrder) -> None:
-        """Give up the open events, and let the cursor obey."""
-
     def _finish_rest(self, opened: OpenBatch) -> None:
         """Finish the events of a batch that `_take` has not handed over."""
         self.cursor.finish(opened, range(0), len(opened.pending))
@@ -85,22 +70,6 @@ class CursorRead(DurableRead):
         if self._follower is None:
             await self._begin()
             self._follower = self.cursor.follower
-            if self.options.name is not None:
-                await self.registration.start(self.cursor.obeyed)
-        while True:
-            if (order := self.registration.take()) is not None:
-                self.refusal = ""
-                for subject in ("order", "schema"):
-                    self._scope.clear(subject)
-                await self._obey(order)
-                if order.event and self.cursor.has_finished(order.event):
-                    self.refusal = (
-                        f"the reader {self.options.name} has finished the event {order.event} already"
-                    )
-                self._follower = self.cursor.follower
-            await first_of(self._follow(), self.registration.wait())
-
-    async def _follow(self) -> None:
         cursor = self.cursor
         is_checked = False
         while True:
@@ -133,7 +102,7 @@ class CursorRead(DurableRead):
         if batch.late:
             self._drop(batch, "link_loss", -batch.count)
         count = len(opened.pending)
-        repeats = self.cursor.redelivers or opened.letter is not None
+        repeats = self.cursor.redelivers
         try:
             await self._take(opened, [Taint.DELIVERY_DUPLICATED] if repeats else [])
         except SchemaMismatch as error:
@@ -144,7 +113,7 @@ class CursorRead(DurableRead):
             if self.options.name is None:
                 self._drop(batch, "link_loss", count)
             else:
-                self._bury(batch, error.what if opened.letter is None else opened.letter.reason, count)
+                self._bury(batch, error.what, count)
             self._finish_rest(opened)
 
     async def _give_up_schema(self, opened: OpenBatch, error: SchemaMismatch, count: int) -> None:
@@ -152,7 +121,7 @@ class CursorRead(DurableRead):
         batch = opened.batch
         is_match = bool(self.route.placeholders)
         if self.options.name is not None:
-            if opened.letter is None and not is_match:
+            if not is_match:
                 await self._wait_while_newer(batch, error)
             self._bury(batch, error.what, count)
         elif is_match:
@@ -162,7 +131,7 @@ class CursorRead(DurableRead):
             raise error
 
     def _bury(self, batch: Batch, reason: str, count: int = 1) -> None:
-        """Make a dead letter of events that were not delivered."""
+        """Give up events that were not delivered."""
         self._drop(batch, "dead_letter", count)
         self.cursor.bury(batch, reason)
 
@@ -182,16 +151,10 @@ class CursorRead(DurableRead):
                 return await self._log.awaits_newer_program(batch)
             await asyncio.sleep(NEWER_S)
 
-    @property
-    def counters(self) -> dict[str, Any]:
-        """Those of every reader of the store, and the events in `dead_letters`."""
-        return super().counters | {"dead_letters": self.cursor.letters.events}
-
     async def _close(self) -> None:
         await super()._close()
         if self._follower is not None and self.options.name is not None:
             await self._save_last()
-            await self.registration.finish()
 
     async def _save_last(self) -> None:
         await self.cursor.save_last()

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shlex
 from typing import Any, Final, NamedTuple
 
 from meshfold._native import take_failed, watch_failed
@@ -18,10 +17,8 @@ from meshfold.core.model.registry import Taint
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
-from meshfold.mesh.protocol.readers import ReaderOrder
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.cursor_read import CursorRead
-from meshfold.mesh.store.dead_letters import id_of
 from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.follower import Follower
 from meshfold.mesh.store.log import DurableLog
@@ -64,7 +61,6 @@ class HistoryRead(CursorRead):
         graph: Graph | None = None,
     ) -> None:
         super().__init__(me, records, scope, log, committer, route, options, graph)
-        self._node = me.name
         self._committer = committer
         self._in_cut = options.contract == "effectively_once"
         self._steps = Steps(self.cursor, self._downstream, self._consumed, self._loop.time)
@@ -78,8 +74,8 @@ class HistoryRead(CursorRead):
 
     @property
     def busy(self) -> bool:
-        """Whether the position is ahead of what the observers have finished, or a dead letter is half redriven."""
-        return bool(self.cursor.progress.letters()) or not self._downstream.has_finished()
+        """Whether the position is ahead of what the observers have finished."""
+        return not self._downstream.has_finished()
 
     async def _begin(self) -> None:
         cursor = self.cursor
@@ -111,7 +107,7 @@ class HistoryRead(CursorRead):
             raise WiringError(
                 f"the saved state of the operators has the events of {self.route.text} that the reader {name} has read,"
                 f" so {self.options.name} would count them twice",
-                fix=f"keep that name; to compute anew, run `meshfold reader rewind {self._node} {shlex.quote(name or '')} --yes`",
+                fix="keep that name",
                 item="name",
             )
 
@@ -129,26 +125,25 @@ class HistoryRead(CursorRead):
             self._counted = self._delivered
 
     async def _take(self, opened: OpenBatch, taints: list[Taint]) -> None:
-        verdicts = self.cursor.verdicts(opened)
         end = opened.batch.last_seq + 1
         first = opened.batch.first_seq + opened.batch.seen
         singly_until = 0
         processed = self._committer.state.own_events.processed(opened.batch) if self._in_cut else range(0)
         while first < end:
-            if first in processed and opened.letter is None:
+            if first in processed:
                 first = self._pass_processed(opened, first, min(end, processed.stop))
                 continue
-            limits = (seq for seq in (*verdicts, processed.start) if seq > first)
+            limits = (seq for seq in (processed.start,) if seq > first)
             stop = min(end, first + self._next_size(), *limits)
-            if first in verdicts or first < singly_until:
+            if first < singly_until:
                 stop = first + 1
             part = opened.part(first, stop - 1)
             converted, failed = self._intake.converted(part)
             if failed and self.options.name is not None and part.count > 1:
                 singly_until = stop
                 continue
-            if first in verdicts or (failed and self.options.name is not None):
-                self._bury(part, verdicts.get(first, "its value cannot be converted to this schema"))
+            if failed and self.options.name is not None:
+                self._bury(part, "its value cannot be converted to this schema")
             else:
                 await self._step(opened, part, converted, taints)
             self._passed(opened, stop, part.count)
@@ -170,8 +165,6 @@ class HistoryRead(CursorRead):
         return not self._in_cut and super()._is_in_graph(batch)
 
     def _next_size(self) -> int:
-        if self.cursor.guard.is_careful:
-            return 1
         is_queued = self.options.name is not None and self._downstream.has_queues
         return min(self._step_size.events, self._steps.size.events) if is_queued else self._step_size.events
 
@@ -182,12 +175,7 @@ class HistoryRead(CursorRead):
         try:
             if self.options.name is not None and not self._committer.state.own_events.watches(part):
                 watch_failed(self._graph, part.route.addr.tag, part.producer, part.incarnation)
-            if self.cursor.guard.is_careful:
-                async with self.cursor.guard.alone(id_of(part, part.first_seq)):
-                    await self._deliver(converted, taints=taints)
-                    await poll_until(self._observers_are_through)
-            else:
-                await self._deliver(converted, taints=taints)
+            await self._deliver(converted, taints=taints)
         finally:
             self._note_entered(watch=False)
             self._pushed = None
@@ -237,30 +225,8 @@ class HistoryRead(CursorRead):
     def _finish_rest(self, opened: OpenBatch) -> None:
         self._passed(opened, opened.batch.last_seq + 1, len(opened.pending))
 
-    async def _obey(self, order: ReaderOrder) -> None:
-        await poll_until(lambda: self._downstream.is_processed() or self._downstream.actors_s)
-        self._steps.finish()
-        await self.cursor.follower.close()
-        if self._in_cut and order.kind != "skip":
-            others = [
-                route for route in self._committer.observers.routes if route.address != self.route.address
-            ]
-            try:
-                self._committer.state.blank.restore(self.route, others)
-                self._committer.state.own_events.reset(self.route)
-            except WiringError as error:
-                self.refusal = (
-                    f"the reader {self.options.name} of {self.route.text} cannot {order.kind}: {error}"
-                )
-                self._scope.report("order", self.refusal)
-        self.cursor.obey(order, refused=bool(self.refusal))
-        self._renew_inlet()
-        self._downstream.forget()
-        self._steps.clear()
-        self._scope.clear("observers")
-
     def notes(self) -> dict[str, bytes]:
-        """The position and the dead letters, for a cut."""
+        """The position, for a cut."""
         self._note_entered(watch=True)
         notes = self.cursor.notes()
         if notes:
@@ -324,7 +290,6 @@ class HistoryRead(CursorRead):
     async def _save_last(self) -> None:
         if self in self._committer.inputs:
             await self._committer.remove_input(self)
-            await self.cursor.save(self.cursor.guard.notes(running=False))
         else:
             await super()._save_last()
 

@@ -32,14 +32,12 @@ from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import JOURNALS
-from meshfold.mesh.protocol.readers import READER_NOTE, NoteReader, ReaderOrder
 from meshfold.mesh.protocol.site_names import account_of
 from meshfold.mesh.protocol.store import (
     DURABLE_ACKNOWLEDGE,
     DURABLE_DECLARE,
     DURABLE_FOLLOW,
     DURABLE_GENERATION,
-    DURABLE_PROGRESS,
     DURABLE_PULL,
     DURABLE_QUOTA,
     DURABLE_ROUTES,
@@ -56,7 +54,6 @@ from meshfold.mesh.protocol.store import (
     ListedRoute,
     Retention,
     RouteState,
-    TaskProgress,
     Trim,
     WantedRetention,
     list_routes,
@@ -462,14 +459,6 @@ class DurableLog:
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return what the voters know of a route; None if it is not durable. Raises as `VoterClient.ask`."""
         return (await self._voters.ask(DURABLE_STATE, AskState(route.address))).state
-
-    async def note_reader(self, note: NoteReader) -> ReaderOrder | None:
-        """Tell the voters how far a reader has come. Return the order that waits for it. Raises as `VoterClient.ask`."""
-        return (await self._voters.ask(READER_NOTE, note)).order
-
-    async def note_progress(self, progress: TaskProgress) -> None:
-        """Tell the voters how far a task has come. Raises as `VoterClient.ask`."""
-        await self._voters.ask(DURABLE_PROGRESS, progress)
 
     async def awaits_newer_program(self, batch: Batch) -> bool:
         """Return whether a reader should wait before a batch whose schema it cannot read, instead of giving it up.

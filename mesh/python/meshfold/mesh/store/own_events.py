@@ -20,7 +20,7 @@ import msgspec
 from meshfold._native import between_turns, take_failed, watch_failed
 from meshfold.core import Address, Graph, Route
 from meshfold.mesh.live.batch import Batch
-from meshfold.mesh.store.dead_letters import REASON_CHARS_MAX
+from meshfold.mesh.protocol.queues import REASON_CHARS_MAX
 from meshfold.mesh.store.local_store import REMOVED
 from meshfold.mesh.store.position import Position
 

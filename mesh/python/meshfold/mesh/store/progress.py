@@ -8,7 +8,6 @@ from typing import Final
 
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.protocol.store import Anchor
-from meshfold.mesh.store.dead_letters import ReaderLetter
 from meshfold.mesh.store.position import Position, Unfinished
 
 __all__ = ("OpenBatch", "Progress")
@@ -27,8 +26,6 @@ class OpenBatch:
     anchor: Anchor
     #: the numbers of these events
     pending: range | set[int]
-    #: the dead letter that it comes from, if it is redriven
-    letter: ReaderLetter | None = None
 
     @property
     def size_bytes(self) -> int:
@@ -81,13 +78,9 @@ class Progress:
             del self._open[opened]
             self._size_bytes -= opened.size_bytes
 
-    def letters(self) -> list[ReaderLetter]:
-        """Return the dead letters that are being redriven."""
-        return [opened.letter for opened in self._open if opened.letter is not None]
-
     def position(self, read: Position) -> Position:
         """Return the position behind all that was read, without the unfinished events."""
-        stored = [opened for opened in self._open if opened.letter is None and opened.pending]
+        stored = [opened for opened in self._open if opened.pending]
         if not stored:
             return read
         return read.without(stored[0].anchor, [events for opened in stored for events in opened.unfinished()])

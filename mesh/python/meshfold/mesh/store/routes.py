@@ -20,7 +20,6 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.factory import BridgeFactory
-from meshfold.mesh.live.handler_spec import HandlerSpec
 from meshfold.mesh.member.enrolment.link_grants import carries
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
@@ -29,10 +28,8 @@ from meshfold.mesh.protocol.route_rows import OutboxRow
 from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge, Acknowledged
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.store.committer import Committer
-from meshfold.mesh.store.cursor import note_key
-from meshfold.mesh.store.cursor_read import CursorRead
+from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.earlier_outboxes import EarlierOutboxes
-from meshfold.mesh.store.handler_read import HandlerRead
 from meshfold.mesh.store.history import HistoryRead
 from meshfold.mesh.store.incoming import DurableRead
 from meshfold.mesh.store.latest import LatestRead
@@ -41,9 +38,6 @@ from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions, ShareOptions
 from meshfold.mesh.store.outgoing import DurableShare
 from meshfold.mesh.store.payloads import StoredPayloads
-from meshfold.mesh.store.position import Position
-from meshfold.mesh.store.readers import NamedReaders
-from meshfold.mesh.store.sink_read import SinkRead
 from meshfold.mesh.store.tail import TailRead
 from meshfold.mesh.store.writer import RouteWriter
 from meshfold.security import Identity, Keyring
@@ -91,8 +85,6 @@ class DurableRoutes:
         self.source_gate = asyncio.Lock()
         self._shares: dict[str, DurableShare] = {}
         self._reads: dict[str, DurableRead] = {}
-        self._handlers: dict[str, HandlerRead] = {}
-        self._names: dict[str, Bridge] = {}
         self._merges: dict[str, Bridge] = {}
         self._replays = itertools.count()
         self._scope = scope.child("bridges")
@@ -101,7 +93,6 @@ class DurableRoutes:
             scope.defer(partial(_close_together, table))
         log.on_acknowledged(self._note_acknowledged)
         handlers.serve(DURABLE_ACKNOWLEDGE, self._acknowledge)
-        NamedReaders(trust.book, records.audit, handlers, self._named_readers)
 
     def share(
         self,
@@ -201,54 +192,13 @@ class DurableRoutes:
         self._trust.require(Action.META_READ, route)
         if options.name is not None:
             self.require_folder(route)
-            self.require_free_name(route, options)
         bridge = self._bridges.stored[key] = self._reads[key] = (
             LatestRead(me.graph, me.clock, self._records.refusals, self._scope, self.log, route, options)
             if options.contract == "latest"
             else HistoryRead(me, self._records, self._scope, self.log, self.committer, route, options)
         )
-        if options.name is not None:
-            self.reserve_name(route, options, bridge)
         if route.placeholders:
             self._bridges.stored_patterns[key] = bridge
-        bridge.start()
-        return bridge
-
-    def handle(self, scope: Scope, route: Route[Any], options: ReadOptions, spec: HandlerSpec) -> HandlerRead:
-        """Read a route from the store for a handler. See `Node.on`.
-
-        :raises WiringError: if this process does not own the node's folder
-        """
-        self.require_folder(route)
-        options.check_fit(route)
-        key = f"{route.address} {options.name}"
-        bridge = self._bridges.stored[key] = self._handlers[key] = HandlerRead(
-            self._me,
-            self._trust,
-            self._records,
-            scope,
-            self.log,
-            self.committer,
-            route,
-            options,
-            spec,
-        )
-        bridge.start()
-        return bridge
-
-    def read_for_sink(
-        self, scope: Scope, route: Route[Any], options: ReadOptions, spec: HandlerSpec, start: Position | None
-    ) -> SinkRead:
-        """Read a route from the store for one connection of a sink. Raises as `handle`.
-
-        :param start: None is the position that this node has saved
-        """
-        self.require_folder(route)
-        key = f"{route.address} {options.name}"
-        bridge = self._bridges.stored[key] = self._handlers[key] = SinkRead(
-            self._me, self._trust, self._records, scope, self.log, self.committer, route, options, spec
-        )
-        bridge.start_at = start
         bridge.start()
         return bridge
 
@@ -266,26 +216,16 @@ class DurableRoutes:
                 await share.reached("durable", timeout_s)
         return await PastRead(self.log, self._records.refusals.reject, route, span).run(take, timeout_s)
 
-    def _named_readers(self) -> list[CursorRead]:
-        bridges = (*self._reads.values(), *self._handlers.values())
-        return [bridge for bridge in bridges if isinstance(bridge, CursorRead) and bridge.state != "closed"]
-
-    def require_free_name(self, route: Route[Any], options: ReadOptions) -> None:
-        """Return if no open reader or handler of a route has the name.
-
-        :raises WiringError: if one has
-        """
-        known = self._names.get(note_key(route, options))
-        if known is not None and known.state != "closed":
-            raise WiringError(
-                f"{route.text} has a reader or a handler named {options.name} already",
-                fix="pass another name=",
-                item="name",
+    async def wait_for_outputs(self, *, at_broker: bool) -> None:
+        """Return when what this node has published on durable routes before the call is on its disk, and perhaps at the broker."""
+        await self.committer.wait_for_outputs()
+        if at_broker:
+            rows = {share: share.outbox.last for share in list(self._shares.values())}
+            await poll_until(
+                lambda: all(
+                    share.state == "closed" or share.outbox.sent >= row for share, row in rows.items()
+                )
             )
-
-    def reserve_name(self, route: Route[Any], options: ReadOptions, bridge: Bridge) -> None:
-        """Keep a name for a bridge until that is closed."""
-        self._names[note_key(route, options)] = bridge
 
     async def store_payload(self, event: Event[Any], timeout_s: float) -> None:
         """See `Node.store_payload`."""

@@ -57,7 +57,7 @@ class _Collector:
         yield _problem_metric(self._reports)
         yield from _route_metrics(self._reports)
         yield from _outbox_metrics(self._reports)
-        yield from _work_metrics(self._reports)
+        yield from _consumer_metrics(self._reports)
         yield from _connector_metrics(self._reports)
         yield from _link_metrics(self._reports)
         yield from _mesh_metrics(self._reports)
@@ -261,22 +261,21 @@ def _outbox_metrics(reports: list[Report]) -> Iterator[Metric]:
     )
 
 
-def _work_metrics(reports: list[Report]) -> Iterator[Metric]:
+def _consumer_metrics(reports: list[Report]) -> Iterator[Metric]:
     tasks = _Table(
-        ("node", "work", "task"),
-        [((report.name, row.work, row.task), row) for report in reports for row in report.work],
+        ("node", "kind", "consumer", "task"),
+        [((report.name, row.kind, row.work, row.task), row) for report in reports for row in report.work],
     )
-    works = _Table(("node", "work"), [(key[:2], row) for key, row in tasks.rows])
     yield tasks.counter(
-        "meshfold_work_events",
+        "meshfold_consumer_events",
         lambda row: row.counters,
         "What the tasks that run here have counted, on any node.",
         by="what",
     )
-    yield works.gauge(
-        "meshfold_work_queue_size",
+    yield tasks.gauge(
+        "meshfold_consumer_size",
         lambda row: row.gauges,
-        "Jobs, dead letters and consumers of the work that runs here, and 1 if its dead-letter store is full.",
+        "Dead letters, waiting events, jobs and workers of the tasks that run here, and 1 if a dead-letter store is full.",
         by="what",
     )
 

@@ -19,7 +19,6 @@ from meshfold.mesh.protocol.elections import (
     ELECTION_CURRENT,
     ELECTION_KEEP,
     ELECTION_RESIGN,
-    TASK_RUNNER,
     Campaign,
     CampaignResult,
     GroupName,
@@ -27,7 +26,6 @@ from meshfold.mesh.protocol.elections import (
     HeldLease,
     Leader,
     Resigned,
-    TaskProducer,
     WonLease,
 )
 from meshfold.mesh.protocol.subjects import GROUP
@@ -59,7 +57,6 @@ class ElectionHandlers:
         responder.serve(ELECTION_KEEP, self.keep)
         responder.serve(ELECTION_RESIGN, self.resign)
         responder.serve(ELECTION_CURRENT, self.current)
-        responder.serve(TASK_RUNNER, self.task_runner)
 
     def _require_lead(self, sender: Identity, name: str) -> None:
         """Return if the sender may lead the election.
@@ -110,16 +107,6 @@ class ElectionHandlers:
         """Answer `election_current`: who leads."""
         self._require_any_grant(sender)
         return _leader(await self._elections.current(request.name))
-
-    async def task_runner(self, sender: Identity, request: TaskProducer) -> Leader:
-        """Answer `task_runner`: who runs the task whose events have the id `producer`."""
-        from meshfold.mesh.store import Origin
-
-        self._require_any_grant(sender)
-        for leadership in await self._elections.all():
-            if Origin.logical(leadership.token.election.encode(), b"").producer == request.producer:
-                return _leader(leadership)
-        return Leader()
 
     def _require_any_grant(self, sender: Identity) -> None:
         if not self._book.grants_of(sender.tag):

@@ -11,15 +11,11 @@ from meshfold.consensus import Elections
 from meshfold.core.errors import QueueFull
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.clocks import HybridClock
-from meshfold.mesh.member.authorization import require_action
 from meshfold.mesh.member.work_names import TaskName, require_work
 from meshfold.mesh.protocol.elections import (
-    WORK_LIST,
     WORK_ROSTER,
     CandidateReport,
     CandidateReports,
-    WithTask,
-    WorkList,
 )
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import GrantBook, Identity
@@ -47,13 +43,6 @@ class RosterHandlers:
         self._elections = elections
         self._works: dict[str, dict[str, _Entry]] = {}
         responder.serve(WORK_ROSTER, self._answer)
-        responder.serve(WORK_LIST, self._list)
-
-    async def _list(self, sender: Identity, request: WithTask) -> WorkList:
-        """Answer `work_ls`: the works in which a task with this name runs."""
-        require_action(self._book, sender, Action.META_READ, "list work")
-        names = [TaskName.of_election(held.token.election) for held in await self._elections.all()]
-        return WorkList([name.work for name in names if name is not None and name.task == request.task])
 
     async def _answer(self, sender: Identity, request: CandidateReport) -> CandidateReports:
         require_work(self._book, sender, request.work, Action.OWN)

@@ -216,9 +216,9 @@ class VoterRole:
         """The members that a voter does not hear any more. Empty on other nodes, which do not receive all heartbeats."""
         return self.services.contacts.silent() if self.services is not None else []
 
-    def task_lags(self) -> dict[str, int | None]:
-        """Return `TaskLags.by_journal` if this node is a voter."""
-        return self.services.store.task_lags.by_journal() if self.services is not None else {}
+    def journals(self) -> list[str]:
+        """Return `StoreHandlers.journals` if this node is a voter."""
+        return self.services.store.journals() if self.services is not None else []
 
     def log_status(self) -> LogStatus:
         """The last known state of the control log, from this voter or from the heartbeats of the others."""

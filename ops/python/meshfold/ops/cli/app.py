@@ -13,6 +13,7 @@ from meshfold.core.logs import printable_traceback
 from meshfold.core.model.registry import ExitCode
 from meshfold.ops.cli import (
     backup,
+    consumers,
     control,
     doctor,
     effects,
@@ -29,7 +30,6 @@ from meshfold.ops.cli import (
     packs,
     query,
     queues,
-    readers,
     recover,
     routes,
     rules,
@@ -42,7 +42,6 @@ from meshfold.ops.cli import (
     up,
     voter_commands,
     why,
-    work,
 )
 from meshfold.ops.cli.audit import log
 from meshfold.ops.cli.audit_flow import flow
@@ -78,9 +77,8 @@ audit.command()(flow)
 app.add_typer(routes.app, name="route")
 app.add_typer(grants.app, name="grant")
 app.add_typer(keys.app, name="key")
-app.add_typer(work.app, name="work")
+app.add_typer(consumers.app, name="consumer")
 app.add_typer(queues.app, name="queue")
-app.add_typer(readers.app, name="reader")
 app.add_typer(store.app, name="store")
 app.add_typer(links.app, name="link")
 app.add_typer(audit, name="audit")

@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
+from typing import TYPE_CHECKING
 
 import typer
+from meshfold.core.errors import MeshfoldError
+from meshfold.mesh.protocol.consumers import task_label
 from meshfold.mesh.protocol.flow_totals import FlowAudit, behind_text, refetched_text
 from meshfold.mesh.protocol.route_rows import FlowRow, QueueRow
 from meshfold.ops.cli.ask_all import exit_code, unanswered
 from meshfold.ops.cli.options import Invocation, on_mesh
+from meshfold.ops.lookup.consumers import listed_tasks
+from msgspec import structs
+
+if TYPE_CHECKING:
+    from meshfold.mesh import Node
 
 __all__ = ("flow",)
 
@@ -22,9 +31,27 @@ def flow(call: Invocation) -> None:
 
     Example: meshfold audit flow
     """
-    audit = call.run(lambda node: node.audit_flow())
+    audit = call.run(_audit)
     call.emit(audit, _lines)
     raise typer.Exit(exit_code(audit.silent, holds=audit.unexplained == 0))
+
+
+async def _audit(node: Node) -> FlowAudit:
+    """Name the consumers whose outputs are read. Their readers know only the node that has stored them."""
+    audit = await node.audit_flow()
+    names: dict[str, str] = {}
+    if not audit.silent and any(row.sender not in (None, row.producer) for row in audit.routes):
+        with contextlib.suppress(MeshfoldError):
+            names = {
+                task.producer.hex(): task_label(task.name, task.task) for task in await listed_tasks(node)
+            }
+    rows = [
+        structs.replace(row, producer_name=f"{row.producer_name} ({names[row.producer]})")
+        if row.producer in names
+        else row
+        for row in audit.routes
+    ]
+    return structs.replace(audit, routes=rows)
 
 
 def _lines(audit: FlowAudit) -> list[str]:

@@ -14,7 +14,7 @@ TASKS: Final = {
     "Try it and develop": ("up", "new", "ui", "network", "pack"),
     "Look at a running mesh": ("status", "top", "route", "query"),
     "Find a fault": ("doctor", "exceptions", "why", "effects", "trace", "audit"),
-    "Handle stored events and work": ("reader", "work", "queue", "store", "leader", "control"),
+    "Handle stored events and consumers": ("consumer", "queue", "store", "leader", "control"),
     "Set up machines and sites": ("init", "invite", "join", "node", "voter", "service", "link"),
     "Say who may do what": ("plan", "apply", "export", "grant", "key", "expiry"),
     "Back up and recover": ("backup", "restore", "recover"),

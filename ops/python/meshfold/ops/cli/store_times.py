@@ -1,4 +1,4 @@
-"""`--to`: the time in the store at which a reader or a work is to read on."""
+"""`--to`: the time in the store at which a consumer is to read on."""
 
 from __future__ import annotations
 

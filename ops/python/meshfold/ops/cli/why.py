@@ -92,9 +92,9 @@ def event_line(tree: Cause | Effect) -> str:
     by = f" by {tree.operator}" if tree.operator else ""
     place = f"on {tree.node or 'a node'}"
     if re.fullmatch("[0-9a-f]{16}", tree.node):
-        place = f"of producer {tree.node} (a task or an unknown node)"
+        place = f"of producer {tree.node} (an unknown node or consumer)"
     if tree.task is not None:
-        place = f"in task {tree.task} (now {place})"
+        place = f"in consumer {tree.task} {place}"
     return f"{tree.route or 'an event'} {place}{by}{_clock(tree.time)}  {tree.event}"
 
 

@@ -32,6 +32,8 @@ class Checkpoints(ABC):
     #: of the broker's store, and whether it has lost entries of the last run
     generation = ""
     has_lost_entries = False
+    #: the number of the fencing token of the run; 0 without failover
+    token = 0
     #: the guard of the outputs, such as their fencing token
     guard = ""
     #: the limit for a checkpoint with its outputs; None if there is none

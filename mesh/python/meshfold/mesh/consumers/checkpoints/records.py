@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
@@ -17,7 +17,9 @@ __all__ = (
     "OutputBatch",
     "SavedParts",
     "commits_between",
+    "framed",
     "next_number",
+    "unframed",
 )
 
 #: Bytes that a batch needs in the store beyond its events, with its share of the proofs.
@@ -29,6 +31,20 @@ SavedParts: TypeAlias = Mapping[str, bytes | Increment]
 #: A term may have more commits: tokens are indexes of the control log, which gets an entry for each mark, and marks are
 #: far fewer commits apart. After restores a token has up to 49 bits, and the product must fit into 63.
 TERM_COMMITS: Final = 1 << 12
+
+
+def framed(data: bytes) -> bytes:
+    """Return bytes behind their length, for a part that consists of its increments."""
+    return len(data).to_bytes(4) + data
+
+
+def unframed(part: bytes) -> Iterator[memoryview]:
+    """Yield what was `framed` and appended to a part."""
+    view = memoryview(part)
+    while view:
+        end = 4 + int.from_bytes(view[:4])
+        yield view[4:end]
+        view = view[end:]
 
 
 def next_number(last: int, token: int) -> int:

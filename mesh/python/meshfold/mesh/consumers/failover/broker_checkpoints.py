@@ -58,6 +58,7 @@ class BrokerCheckpoints(Checkpoints):
         self.journal = journal
         self.generation = generation
         self.origin_name = task.name.election.encode()
+        self.token = lease.token.number
         self.guard = f"fence {lease.token}"
         self.limit_bytes = task.state_bytes
         #: whether this run has ended because the broker had lost its entries

@@ -21,7 +21,6 @@ from meshfold.mesh.consumers.failover.standby import Standby
 from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 from meshfold.mesh.consumers.supervisor import TaskSupervisor
 from meshfold.mesh.consumers.task_consumer import ConsumerHost
-from meshfold.mesh.protocol.store import InputProgress, TaskProgress
 
 __all__ = ("Candidacy",)
 
@@ -95,17 +94,6 @@ class Candidacy(TaskSupervisor):
             0, self._standby.memory.number, self._behind_since is not None, {}, self._is_outdated
         )
 
-    def progress(self) -> TaskProgress | None:
-        """Return how far the last commit of this node has read. None if that is not known. Raises as `TaskDefinition.position`."""
-        task = self.definition
-        position = task.position(self._standby.memory.parts)
-        inputs: list[InputProgress] = []
-        for route in task.inputs:
-            if (passed := position.finished(route)) is None:
-                return None
-            inputs.append(InputProgress(route.address, passed.generation, passed.events))
-        return TaskProgress(task.name.journal.address, self._standby.memory.number, inputs)
-
     async def run(self) -> None:
         """Campaign and lead until cancelled, or until an error that only a change of the program can end."""
         try:
@@ -135,12 +123,14 @@ class Candidacy(TaskSupervisor):
         return await self._candidate.campaign(max(lease_s, self._candidate.lease_s))
 
     async def _lead(self, lease: Lease) -> None:
+        self.holds_task = True
         try:
             while lease.valid:
                 await first_of(self._serve(lease), lease.ended())
             if lease.failure is not None:
                 raise lease.failure
         finally:
+            self.holds_task = False
             self._last_term = self._last_term._replace(has_lost_lease=lease.lost)
             if lease.lost:
                 _log.warning(

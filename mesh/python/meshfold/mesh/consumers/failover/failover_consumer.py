@@ -15,7 +15,6 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.consumers.consumer import TaskStatus
 from meshfold.mesh.consumers.failover.candidacy import Candidacy
 from meshfold.mesh.consumers.failover.journal import journal_bytes
-from meshfold.mesh.consumers.failover.progress_notes import ProgressNotes
 from meshfold.mesh.consumers.failover.roster import Roster
 from meshfold.mesh.consumers.options import ConsumerOptions
 from meshfold.mesh.consumers.runner import TaskDefinition, incomplete_input
@@ -47,7 +46,6 @@ class FailoverConsumer(TaskConsumer):
         self._candidacies = {
             task.name.task: self._candidacy(task, is_alone=len(tasks) == 1) for task in tasks
         }
-        self._progress = ProgressNotes(self._log, self._first.progress)
         self._campaigns: dict[str, asyncio.Task[object]] = {}
         self._context.scope.defer(self._withdraw)
         self._context.scope.spawn_threadsafe("following the roster", self._take_part)
@@ -116,7 +114,6 @@ class FailoverConsumer(TaskConsumer):
                     for candidacy in self._candidacies.values():
                         await self._prepare(candidacy)
                     await self._adopt_idle_partitions()
-                    scope.spawn("telling the voters", self._progress.run())
                     declared = True
                 elif self._roster.has_strangers:
                     await self._adopt_idle_partitions()
@@ -178,4 +175,3 @@ class FailoverConsumer(TaskConsumer):
     async def _withdraw(self) -> None:
         with contextlib.suppress(MeshfoldError):
             await self._report(0.0)
-        await self._progress.finish()

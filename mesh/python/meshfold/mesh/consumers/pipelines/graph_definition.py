@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec import structs
 
-from meshfold.core import EventStream
+from meshfold.core import EventStream, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import TooLarge
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
@@ -22,7 +22,6 @@ from meshfold.mesh.consumers.pipelines.task import TaskSpec
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
 from meshfold.mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold.mesh.consumers.runner import RunContext, TaskDefinition
-from meshfold.mesh.store import Position
 from meshfold.mesh.store.seeking import Seeking
 
 __all__ = ("GraphDefinition",)
@@ -69,6 +68,7 @@ class GraphDefinition(TaskDefinition):
     def __init__(self, spec: TaskSpec) -> None:
         self._spec = spec
         self.name = spec.name
+        self.kind = spec.kind
         self.inputs = spec.inputs
         self.outputs = spec.outputs
         self.state_bytes = spec.state_bytes
@@ -93,10 +93,10 @@ class GraphDefinition(TaskDefinition):
         extended = self._spec.with_idle_partition
         return None if extended is None else [GraphDefinition(spec) for spec in extended()]
 
-    def position(self, saved: Mapping[str, bytes]) -> Position:
-        """See `TaskDefinition.position`."""
-        head = TaskHead.of(self._spec, saved, 0)
-        return Position.decode(head.position) if head.position else Position()
+    @property
+    def sources(self) -> tuple[Route[Any], ...]:
+        """See `TaskDefinition.sources`."""
+        return self._spec.sources or self.inputs
 
     @contextlib.asynccontextmanager
     async def open(self, context: RunContext, checkpoints: Checkpoints) -> AsyncGenerator[GraphRunner]:

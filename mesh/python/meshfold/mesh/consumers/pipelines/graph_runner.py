@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from typing import Final
 
 from meshfold.core import Graph
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import NotLeader, SchemaMismatch
+from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold.mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
+from meshfold.mesh.consumers.dead_letters import DeadLetters, Letter
 from meshfold.mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, CheckpointPace
+from meshfold.mesh.consumers.pipelines.packed import converted_pieces
 from meshfold.mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold.mesh.consumers.pipelines.task import Task, TaskSpec
-from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
 from meshfold.mesh.consumers.pipelines.task_inputs import TaskInputs
-from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner, report_missed
+from meshfold.mesh.protocol.consumers import CommandResult, ConsumerCommand, QueueDetails, TaskProgress
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store import Position
 from meshfold.mesh.store.downstream import poll_until
@@ -63,7 +68,7 @@ class GraphRunner(TaskRunner):
         self._committed_bytes = 0
         self._committed_events = 0
         #: where the next run begins, if that is to be elsewhere
-        self._moved_to: Position | None = None
+        self._moved_to: bytes | None = None
         self._committed_letters = len(graph.dead)
         acknowledged = graph.spec.inputs if graph.spec.acknowledges else ()
         self._pace = CheckpointPace(
@@ -135,12 +140,85 @@ class GraphRunner(TaskRunner):
             yield
         await self.commit()
 
-    def move_to(self, position: Position) -> None:
-        """Have the task read on from another position. Call it within `changing`."""
-        self._moved_to = position
-        self.state.head.begun = {}
-        self.state.head.trial = None
-        self._steps.stop()
+    @property
+    def dead(self) -> DeadLetters:
+        """See `TaskRunner.dead`."""
+        return self.state.dead
+
+    @property
+    def commands(self) -> AppliedCommands:
+        """See `TaskRunner.commands`."""
+        return self.state.commands
+
+    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+        """See `TaskRunner.redrive`."""
+        redriven = self.task.redrive([letter for letter in letters if self._can_take(letter)])
+        self.state.counters["redriven"] += len(redriven)
+        return redriven
+
+    def _can_take(self, letter: Letter) -> bool:
+        spec = self.spec
+        event = self.dead.event_of(letter)
+        if event is None or event.payload is None or event.route == spec.name.inbox:
+            return False
+        known = RouteFinder((*spec.inputs, *spec.routes)).get(letter.address)
+        return (
+            event.route == known
+            and not converted_pieces([event], self.dead.description_of(letter))[0].unusable
+        )
+
+    def discard(self, letters: Sequence[Letter]) -> list[Letter]:
+        """See `TaskRunner.discard`."""
+        self.dead.remove(letters)
+        self.state.counters["discarded"] += len(letters)
+        return list(letters)
+
+    async def seek(self, command: ConsumerCommand) -> None:
+        """See `TaskRunner.seek`. A rewind and a reset empty the operators."""
+        state = self.state
+        async with self.changing():
+            position = self.position()
+            skipped = skipped_events(position, self.spec.inputs, command)
+            if command.action == "skip":
+                state.counters["skipped"] += skipped or 0
+            else:
+                state.clear("all" if command.action == "reset" else "state")
+            if command.action == "reset":
+                del state.counters["missed"], state.counters["recovered"]
+            target = moved(position, command)
+            self._moved_to = b"" if target is None else target.encode()
+            state.commands.seek = CommandResult(command.id, skipped)
+            state.head.begun = {}
+            state.head.trial = None
+            self._steps.stop()
+
+    def position(self) -> Position:
+        """See `TaskRunner.position`."""
+        return self.inputs.position()
+
+    def saved_position(self) -> Position:
+        """See `TaskRunner.saved_position`."""
+        saved = TaskHead.of(self.spec, self.checkpoints.state.parts, 0).position
+        return Position.decode(saved) if saved else Position()
+
+    def progress(self, position: Position) -> TaskProgress:
+        """See `TaskRunner.progress`."""
+        backlog = self.task.backlog()
+        return TaskProgress(
+            input_counts(position, self.definition.sources),
+            queued=backlog.queued + self.inputs.shuffled_events,
+            missed=max(0, position.missed - self.state.counters["recovered"]),
+            dead=self.dead.events,
+            caught_up=self.inputs.caught_up,
+            sent=dict(backlog.sent),
+            received=backlog.received,
+        )
+
+    def queue_details(self) -> QueueDetails | None:
+        """See `TaskRunner.queue_details`."""
+        if self.spec.kind == "queue":
+            self.step()
+        return self.task.queue_details()
 
     async def commit(self) -> None:
         """Return when all changes so far are in a checkpoint.
@@ -255,7 +333,7 @@ class GraphRunner(TaskRunner):
     async def _checkpoint(self) -> None:
         """Take one checkpoint. Reading continues while it is stored."""
         # 1. Capture offset, state, dead letters and outputs. Nothing is awaited, so all are of the same moment.
-        position = self.inputs.encoded_position() if self._moved_to is None else self._moved_to.encode()
+        position = self.inputs.encoded_position() if self._moved_to is None else self._moved_to
         parts, outputs = self._capture(position)
         counters = dict(self.state.counters)
         waiting = len(self._waiting)
@@ -309,10 +387,4 @@ class GraphRunner(TaskRunner):
 
     def _report_missed(self, counters: dict[str, int]) -> None:
         if counters.get("missed", 0) > self.counters.get("missed", 0):
-            name = self.spec.name.text
-            self._context.records.problems.report(
-                f"missed {name}",
-                f"events expired or were lost before {name} had read them (this is shown until the node restarts)",
-                fix="`meshfold work ls` counts them; keep more, or read sooner",
-                severity="warning",
-            )
+            report_missed(self._context, self.spec.name)

@@ -42,6 +42,7 @@ from meshfold.mesh.consumers.pipelines.operators_task import OperatorsTask, Oper
 from meshfold.mesh.consumers.pipelines.packed import converted_pieces, described, split_described
 from meshfold.mesh.consumers.pipelines.source_progress import Reached, SourceProgress, decode_reached
 from meshfold.mesh.consumers.pipelines.task import (
+    Backlog,
     Clearing,
     Piece,
     StoredSpan,
@@ -117,6 +118,7 @@ def partitioned_specs(
                     _SHAPE,
                     state_bytes,
                     side_inputs=side_inputs,
+                    sources=wiring.inputs,
                     live_inputs=wiring.live_inputs,
                     inbox_bytes=STOPPED_WINDOW_BYTES + WINDOW_BYTES + state_bytes,
                 )
@@ -138,6 +140,8 @@ class _InboxMessage(msgspec.Struct, array_like=True):
     body: bytes
     #: the address of the input as it was declared, if it is a side input
     side_input: str
+    #: the events that were sent to this inbox so far
+    events: int
 
 
 class _Offsets(msgspec.Struct, array_like=True):
@@ -148,6 +152,8 @@ class _Offsets(msgspec.Struct, array_like=True):
     done: list[int] = []
     #: what was sent to it before `by` or the number of partitions last changed. No partition gets more until that is done
     barrier: list[int] = []
+    #: what was sent to it, in events
+    events: list[int] = []
 
 
 class _Sent(NamedTuple):
@@ -189,6 +195,7 @@ class _Shuffle(Task):
         self._sent = offsets.sent + added
         self._done = offsets.done + added
         self._barrier = offsets.barrier + added
+        self._events = offsets.events + added
         self._samples = KeySamples(wiring.inputs, self._key_number, context.saved)
         timed = (route for route in wiring.timed_inputs if route in keys)
         self._progress = SourceProgress(timed, context.saved.get(_PROGRESS, b""))
@@ -244,6 +251,9 @@ class _Shuffle(Task):
         for number in range(len(self._inboxes)):
             self._send(number, f"clear {clearing}", b"")
 
+    def backlog(self) -> Backlog:
+        return Backlog(sent={str(number): events for number, events in enumerate(self._events)})
+
     def has_room(self) -> bool:
         has_room = self._uncommitted < COMMIT_BYTES and not self._must_clear
         for number, unread in enumerate(self._unread):
@@ -281,6 +291,7 @@ class _Shuffle(Task):
         side_input = "" if given in self._keys else given.address
         for number, (count, packed) in enumerate(self._split(given, events)):
             if count:
+                self._events[number] += count
                 self._send(number, route.address, described(route, packed), side_input)
         self._progress.note(given, events)
         self._tell_progress()
@@ -290,7 +301,9 @@ class _Shuffle(Task):
         size_bytes = len(body) + sum(map(len, self._input_tags))
         self._sent[number] += size_bytes + FRAME_BYTES
         self._uncommitted += size_bytes
-        message = _InboxMessage(self._sent[number], self.stored, self._input_tags, address, body, side_input)
+        message = _InboxMessage(
+            self._sent[number], self.stored, self._input_tags, address, body, side_input, self._events[number]
+        )
         self._context.graph.publish(self._inboxes[number], msgspec.msgpack.encode(message))
 
     def _partition(self, route: Route[Any], events: list[Event[Any]], count: int) -> list[tuple[int, bytes]]:
@@ -312,7 +325,7 @@ class _Shuffle(Task):
     def save(self, *, whole: bool) -> dict[str, bytes]:
         self._uncommitted = 0
         self._saved = list(self._sent)
-        offsets = msgspec.msgpack.encode(_Offsets(self._sent, self._done, self._barrier))
+        offsets = msgspec.msgpack.encode(_Offsets(self._sent, self._done, self._barrier, self._events))
         samples = self._samples.save(wall_ns(self._context.graph))
         return {"offsets": offsets, _PROGRESS: self._progress.save(), **samples}
 
@@ -346,6 +359,7 @@ class _Partition(OperatorsTask):
         self._version = _version_of(wiring)
         #: what the shuffle had sent here with the batch in hand
         self._offset = self._counters["offset"]
+        self._received = self._counters["received"]
 
     def unpack(self, events: list[Event[Any]]) -> list[Piece]:
         pieces: list[Piece] = []
@@ -357,10 +371,15 @@ class _Partition(OperatorsTask):
                 for piece in self._pieces(message.address, message.body, message.side_input)
             ]
             self._offset = message.offset
+            self._received = message.events
         return pieces
 
     def finished_batch(self) -> None:
         self._counters["offset"] = self._offset
+        self._counters["received"] = self._received
+
+    def backlog(self) -> Backlog:
+        return Backlog(received=self._received)
 
     def _hear(self, progress: list[Reached]) -> None:
         for address, producer, incarnation, time in progress:

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import SchemaMismatch
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
-from meshfold.mesh.consumers.dead_letters import DeadLetters
+from meshfold.mesh.consumers.dead_letters import DeadLetters, Letter
 from meshfold.mesh.consumers.pipelines.task_clock import TaskClock
 from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.protocol.consumers import ConsumerKind, QueueDetails
 from meshfold.mesh.store.options import ReadOptions
 
 __all__ = (
+    "Backlog",
     "Clearing",
     "Piece",
     "StoredSpan",
@@ -39,6 +41,14 @@ class StoredSpan(NamedTuple):
     #: the time of the entry that was read before it, and that of its own last entry
     after_ns: int
     until_ns: int
+
+
+class Backlog(NamedTuple):
+    """See `TaskProgress`."""
+
+    queued: int = 0
+    sent: Mapping[str, int] = {}
+    received: int | None = None
 
 
 _NEVER: Final = StoredSpan(0, 0)
@@ -168,8 +178,20 @@ class Task(ABC):
 
     def gauges(self) -> dict[str, int]:
         """Return figures of the present, for the metrics."""
-        dead = self._context.dead
-        return {"dead_letters": dead.events, "dead_letters_full": int(dead.is_full)}
+        return self._context.dead.gauges()
+
+    def backlog(self) -> Backlog:
+        """Return what its lag has besides the events that it has not read."""
+        return Backlog()
+
+    def queue_details(self) -> QueueDetails | None:
+        """See `TaskRunner.queue_details`."""
+        return None
+
+    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+        """Have dead letters taken again. Their events can be converted. Return those for which that works."""
+        self._context.dead.redrive(letters)
+        return list(letters)
 
     def committed(self, outputs: list[OutputBatch]) -> None:
         """Note that the last `save` was committed with these outputs."""
@@ -222,6 +244,9 @@ class TaskSpec:
     live_inputs: tuple[Route[Any], ...] = ()
     #: whether its checkpoints answer the producers that wait for `until="stored"`
     acknowledges: bool = False
+    kind: ConsumerKind = "pipeline"
+    #: of a partition: the inputs of its shuffle
+    sources: tuple[Route[Any], ...] = ()
     #: where it begins without a checkpoint; None is the first stored event
     start: ReadOptions | None = None
 

@@ -18,6 +18,7 @@ from meshfold.core.model.problems import Problems
 from meshfold.core.ports import Clock
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold.mesh.consumers.commands import AppliedCommands
 from meshfold.mesh.consumers.dead_letters import DeadLetters
 from meshfold.mesh.consumers.pipelines.side_inputs import SideInputs
 from meshfold.mesh.consumers.pipelines.step_planner import Trial
@@ -58,8 +59,6 @@ class TaskHead(msgspec.Struct, array_like=True):
     begun: dict[str, int] = {}
     #: the step that follows this commit, if it is a trial
     trial: Trial | None = None
-    #: the last command of an operator, and its result
-    command: tuple[str, int | None] = ("", None)
 
     @classmethod
     def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHead:
@@ -70,8 +69,15 @@ class TaskHead(msgspec.Struct, array_like=True):
         """
         if not saved:
             return cls(spec.shape, os.urandom(8), wall_ns)
+        if _HEAD not in saved:
+            name = spec.name.work
+            raise WiringError(
+                f"the checkpoint of {name} is that of a handler or a sink",
+                fix="pass another name=",
+                item=name,
+            )
         try:
-            head = msgspec.msgpack.decode(saved.get(_HEAD, b""), type=cls)
+            head = msgspec.msgpack.decode(saved[_HEAD], type=cls)
         except msgspec.MsgspecError as error:
             path = spec.name.journal.text
             raise StoreDamaged(f"the state in {path} is not valid: {error}", path=path, offset=0) from None
@@ -127,6 +133,7 @@ class TaskGraph:
         self.dead = DeadLetters(
             (*spec.inputs, *spec.routes), saved, checkpoints.limit_bytes, lambda: clock.now()[0] // 1_000_000
         )
+        self.commands = AppliedCommands.of(saved)
         self.side_inputs = SideInputs(spec.side_inputs, saved)
         #: bytes for the outputs of one step. A commit is due when they are used, so it has at most twice as many
         self.room_bytes = 0
@@ -237,6 +244,7 @@ class TaskGraph:
         return {
             **parts,
             **self.dead.save(whole=whole),
+            **self.commands.parts,
             **self.side_inputs.parts,
             _HEAD: msgspec.msgpack.encode(head),
         }, outputs

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
-from meshfold.core import Event, Route
+from meshfold.core import Event
 from meshfold.core.errors import DecodeError, SchemaMismatch
 from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.consumers.checkpoints.records import FRAME_BYTES
@@ -32,7 +31,7 @@ from meshfold.mesh.consumers.runner import RunContext, incomplete_input
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.live.intake import Intake
 from meshfold.mesh.protocol.route_rows import FlowRow
-from meshfold.mesh.protocol.store import Anchor, RouteState
+from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store import Follower, Position
 from meshfold.mesh.store.accounts import Accounts
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
@@ -47,7 +46,7 @@ FULL_S: Final = 0.2
 #: Seconds between two checks for redrives in a task whose only sources are actors.
 NO_INPUTS_S: Final = 1.0
 TOO_LATE: Final = (
-    "it was redriven after its window had closed: `meshfold work rewind` computes the windows anew"
+    "it was redriven after its window had closed: `meshfold consumer rewind` computes the windows anew"
 )
 
 
@@ -141,17 +140,11 @@ class TaskInputs:
         """Return the position for a checkpoint. It is empty until the first event is found."""
         return b"" if self._seeking is not None else self.position().encode()
 
-    async def stored(self) -> dict[Route[Any], RouteState]:
-        """Return what the voters know of the inputs that have stored events. Raises as `DurableLog.state`."""
-        return {route: state for route in self._spec.inputs if (state := await self._log.state(route))}
-
-    def behind(self, stored: Mapping[Route[Any], RouteState]) -> int | None:
-        """Return how many of the stored events are not done. None if that is not known."""
-        position = self.position()
-        counts = [position.behind(route, state) for route, state in stored.items()]
-        if None in counts:
-            return 0 if self.caught_up else None
-        return max(0, sum(count or 0 for count in counts))
+    @property
+    def shuffled_events(self) -> int:
+        """The events in the batch of an inbox that are not done."""
+        in_hand = self._in_hand if self._reads_inbox else None
+        return 0 if in_hand is None else sum(len(piece.events) for piece in in_hand.pieces)
 
     async def next(self) -> Piece | None:
         """Return what is to be done, until `done` says that it is. None if there is nothing to do yet. Raises as `Follower.poll`.

@@ -6,19 +6,20 @@ import asyncio
 import secrets
 from collections.abc import Iterable
 
+from msgspec import structs
+
+from meshfold.core import Address
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh.consumers.task_client import TaskClient
+from meshfold.mesh.protocol.consumers import CONSUMER_SHOW, LETTERS_SHOWN_MAX, ShowTasks
 from meshfold.mesh.protocol.queues import (
     JOBS_MAX,
     QUEUE_CANCEL,
     QUEUE_PURGE,
-    QUEUE_REDRIVE,
-    QUEUE_SHOW,
+    TASK,
     Cancel,
     PurgeQueue,
     QueueSnapshot,
-    Redrive,
-    ShowQueue,
 )
 
 __all__ = ("HostClient",)
@@ -29,12 +30,18 @@ class HostClient(TaskClient):
 
     async def snapshot(self, timeout_s: float) -> QueueSnapshot:
         """Return the state of the queue; see `WorkQueue.snapshot`."""
-        return await self.ask(QUEUE_SHOW, ShowQueue(self._name.work), timeout_s)
-
-    async def redrive(self, jobs: Iterable[str] | None, timeout_s: float) -> int:
-        """Deliver dead letters again; see `WorkQueue.redrive`."""
-        query = Redrive(self._name.work, secrets.token_hex(8), None if jobs is None else list(jobs))
-        return (await self.ask(QUEUE_REDRIVE, query, timeout_s)).redriven
+        query = ShowTasks([(self._name.work, TASK)], LETTERS_SHOWN_MAX)
+        (task,) = (await self.ask(CONSUMER_SHOW, query, timeout_s)).tasks
+        assert task.queue is not None
+        return QueueSnapshot(
+            name=task.name,
+            node=task.node,
+            route=Address.parse(task.progress.inputs[0].route).short,
+            dead=task.progress.dead,
+            dead_letters=tuple(task.letters),
+            counters=task.counters,
+            **structs.asdict(task.queue),
+        )
 
     async def cancel(self, jobs: Iterable[str], timeout_s: float) -> int:
         """Remove jobs; see `WorkQueue.cancel`."""
@@ -45,9 +52,9 @@ class HostClient(TaskClient):
             count += (await self.ask(QUEUE_CANCEL, query, timeout_s)).cancelled
         return count
 
-    async def purge(self, timeout_s: float, *, only_dead: bool) -> int:
+    async def purge(self, timeout_s: float) -> int:
         """Empty the queue; see `WorkQueue.purge`."""
-        query = PurgeQueue(self._name.work, only_dead)
+        query = PurgeQueue(self._name.work)
         loop = asyncio.get_running_loop()
         first = await self.ask(QUEUE_PURGE, query, timeout_s)
         last = first

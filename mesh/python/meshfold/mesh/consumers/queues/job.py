@@ -9,7 +9,7 @@ from typing import Any, Final, Generic, Literal, Self, TypeVar
 
 from meshfold.core import Event, Route
 from meshfold.core.durations import Duration
-from meshfold.core.errors import MeshfoldError, TooLarge, WiringError
+from meshfold.core.errors import MeshfoldError, Rejected, TooLarge, WiringError
 from meshfold.mesh.consumers.queues.delay import checked_seconds
 from meshfold.mesh.consumers.queues.settlements import Settlement, Settlements
 from meshfold.mesh.protocol.queues import JOB_BYTES_MAX, REASON_CHARS_MAX, Outcome
@@ -68,7 +68,8 @@ class Lease:
 class Job(Generic[T]):
     """A job that is leased to one consumer, like a `Delivery` of a mailbox.
 
-    Use it as a context manager: the end of the block acknowledges the job, an exception returns it for another attempt. Only
+    Use it as a context manager: the end of the block acknowledges the job, an exception returns it for another attempt, and
+    `Rejected` makes it a dead letter. Only
     the first outcome of a job counts. The lease lasts as long as the program holds this object, and its node is alive.
     """
 
@@ -157,4 +158,6 @@ class Job(Generic[T]):
             self.ack()
         else:
             with contextlib.suppress(MeshfoldError):
-                self.nack(reason=f"{type(error).__name__}: {error}")
+                self.nack(
+                    retryable=not isinstance(error, Rejected), reason=f"{type(error).__name__}: {error}"
+                )

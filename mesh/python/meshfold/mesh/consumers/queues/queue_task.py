@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from meshfold._native import (
@@ -22,25 +22,24 @@ from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError, Would
 from meshfold.core.flow.mailbox import GroupSnapshot
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch
 from meshfold.mesh.consumers.dead_letters import Letter
-from meshfold.mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
+from meshfold.mesh.consumers.pipelines.task import Backlog, Clearing, Task, TaskContext, TaskSpec
 from meshfold.mesh.consumers.queues.answers import QueueAnswers
 from meshfold.mesh.consumers.queues.cancellations import Cancellations
 from meshfold.mesh.consumers.queues.conversion import converted, obstacle
 from meshfold.mesh.consumers.queues.members import QueueMembers
 from meshfold.mesh.consumers.queues.settings import DELAYED_MAX, QueueSettings
 from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.protocol.consumers import QueueDetails
 from meshfold.mesh.protocol.queues import (
     JOB_BYTES_MAX,
     REASON_CHARS_MAX,
     TASK,
-    DeadJob,
     JobLease,
     Leased,
     LeaseQuery,
     LeaveQuery,
     MemberQuery,
     Outcome,
-    QueueSnapshot,
     Settled,
     SettleQuery,
 )
@@ -50,7 +49,6 @@ __all__ = ("QueueTask", "queue_spec")
 
 #: Bytes of results after which further ones wait for the next commit.
 RESULT_BYTES: Final = 2 * 1024 * 1024
-DEAD_SHOWN_MAX: Final = 100
 #: A purge whose asker is gone ends after so long.
 PURGE_NS: Final = 3_000_000_000
 #: When to look again at a job that has outlived its time to live while it is leased.
@@ -65,11 +63,13 @@ def queue_spec(settings: QueueSettings) -> TaskSpec:
         TaskName(settings.name, TASK),
         lambda context: QueueTask(context, settings),
         (settings.jobs,),
-        tuple(route for route in (settings.results, settings.poison) if route is not None),
+        tuple(route for route in (settings.results, settings.dead_letter_route) if route is not None),
         (),
         f"a queue of {settings.jobs.text} with {given.delivery_mode} and {given.ordering_policy}",
         settings.state_bytes,
         commit_s=0.0,
+        start=settings.start,
+        kind="queue",
     )
 
 
@@ -254,14 +254,16 @@ class QueueTask(Task):
     def _bury(
         self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None, attempts: int = 0
     ) -> None:
-        """Make a dead letter. If the job has another schema than the poison route, the copy there has no payload."""
+        """Make a dead letter. If the job has another schema than the dead-letter route, the copy there has no payload."""
         settings = self.settings
         self._dead.add(
             job, other_schema or settings.jobs.schema.description, reason, attempts=attempts, group=group
         )
-        if settings.poison is not None:
+        if settings.dead_letter_route is not None:
             copy = job if other_schema is None else redact(job)
-            derive_all(self._graph, settings.poison, [copy], f"{settings.name} poison: {reason}", ())
+            derive_all(
+                self._graph, settings.dead_letter_route, [copy], f"{settings.name} poison: {reason}", ()
+            )
 
     def join(self, query: MemberQuery) -> bool:
         """Note that a consumer is alive. Return whether it is new.
@@ -389,23 +391,17 @@ class QueueTask(Task):
         self._result_bytes += len(payload)
         return with_payload(job, route, payload)
 
-    def redrive(self, request: str, jobs: Collection[str] | None) -> int:
-        """Give dead letters back to the groups in which they failed. Return their number.
-
-        Those that cannot be converted to the schema of this node stay.
+    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+        """Give dead letters back to the groups in which they failed.
 
         :raises WouldBlock: while the jobs of an earlier redrive exceed the capacity
         """
-        if (known := self._answers.recall(request, 0, int)) is not None:
-            return known
         if self._room < 0:
             name = self.settings.name
             raise WouldBlock(f"{name} holds more jobs than its capacity", route=name)
-
-        letters = [letter for letter in self._dead.find(jobs) if self._requeue(letter)]
-        self._dead.remove(letters)
-        self._counters["redriven"] += len(letters)
-        return self._answers.remember(request, 0, len(letters))
+        requeued = [letter for letter in letters if self._requeue(letter)]
+        self._dead.remove(requeued)
+        return requeued
 
     def _requeue(self, letter: Letter) -> bool:
         if (job := self._dead.event_of(letter)) is None:
@@ -432,12 +428,10 @@ class QueueTask(Task):
         """How many jobs were ever purged."""
         return self._counters["purged"]
 
-    def purge(self, *, only_dead: bool) -> None:
-        """Remove the dead letters. Unless `only_dead`, remove all jobs too, and those that are read until `end_purge`."""
-        removed = self._remove_dead(lambda _: True)
-        if not only_dead:
-            removed |= self._remove_jobs(lambda _: True)
-            self._purge_until = self._now + PURGE_NS
+    def purge(self) -> None:
+        """Remove all jobs and dead letters, and the jobs that are read until `end_purge`."""
+        removed = self._remove_dead(lambda _: True) | self._remove_jobs(lambda _: True)
+        self._purge_until = self._now + PURGE_NS
         self._counters["purged"] += len(removed)
 
     def end_purge(self) -> None:
@@ -465,25 +459,18 @@ class QueueTask(Task):
         """Return the number of jobs, of dead letters and of consumers."""
         return super().gauges() | {"jobs": self._table.depth, "consumers": len(self._members)}
 
-    def snapshot(self, node: str) -> QueueSnapshot:
+    def backlog(self) -> Backlog:
+        """Return the jobs that wait or are leased."""
+        return Backlog(queued=self._table.depth + len(self._entering))
+
+    def queue_details(self) -> QueueDetails:
         """Return the present state."""
+        table = self._table
         groups = tuple(
             GroupSnapshot(name, tuple(members), waiting, leased, *counts)
-            for name, members, waiting, leased, counts in self._table.groups()
+            for name, members, waiting, leased, counts in table.groups()
         )
-        return QueueSnapshot(
-            name=self.settings.name,
-            node=node,
-            route=self.settings.jobs.text,
-            depth=self._table.depth,
-            delayed=self._table.set_aside,
-            capacity=self.settings.descriptor.capacity,
-            oldest_age=self._table.oldest_age(self._now) / 1e9,
-            groups=groups,
-            dead=len(self._dead),
-            dead_letters=tuple(
-                DeadJob(letter.id, letter.group, letter.reason)
-                for letter in self._dead.find()[-DEAD_SHOWN_MAX:]
-            ),
-            counters=dict(self._counters),
+        oldest_age_s = table.oldest_age(self._now) / 1e9
+        return QueueDetails(
+            table.depth, table.set_aside, self.settings.descriptor.capacity, oldest_age_s, groups
         )

@@ -13,7 +13,6 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold.mesh.consumers.queues.queue_task import QueueTask
 from meshfold.mesh.consumers.task_consumer import TaskConsumer
-from meshfold.mesh.member.authorization import require_action
 from meshfold.mesh.member.work_names import require_work
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.queues import (
@@ -21,9 +20,7 @@ from meshfold.mesh.protocol.queues import (
     QUEUE_LEASE,
     QUEUE_LEAVE,
     QUEUE_PURGE,
-    QUEUE_REDRIVE,
     QUEUE_SETTLE,
-    QUEUE_SHOW,
     TASK,
     Cancel,
     Cancelled,
@@ -33,12 +30,8 @@ from meshfold.mesh.protocol.queues import (
     MemberQuery,
     PurgeQueue,
     QueuePurged,
-    QueueSnapshot,
-    Redrive,
-    Redriven,
     Settled,
     SettleQuery,
-    ShowQueue,
 )
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import GrantBook, Identity
@@ -67,8 +60,6 @@ class QueueServer:
         responder.serve(QUEUE_LEASE, self._lease)
         responder.serve(QUEUE_SETTLE, self._settle)
         responder.serve(QUEUE_LEAVE, self._leave)
-        responder.serve(QUEUE_SHOW, self._show)
-        responder.serve(QUEUE_REDRIVE, self._redrive)
         responder.serve(QUEUE_CANCEL, self._cancel)
         responder.serve(QUEUE_PURGE, self._purge)
 
@@ -134,31 +125,6 @@ class QueueServer:
         await runner.commit()
         return NOTHING
 
-    async def _show(self, sender: Identity, query: ShowQueue) -> QueueSnapshot:
-        # The voters ask for the same grant before they list the names of queues.
-        require_action(self._book, sender, Action.META_READ, "see queues")
-        _, task = self._running(query.queue)
-        book = self._book
-        jobs = task.settings.jobs.addr
-        book.require(sender.tag, Action.META_READ, jobs)
-        snapshot = task.snapshot(self._node_name)
-        try:
-            self._require_jobs(sender, task)
-        except GrantDenied:
-            # The message of an exception often contains parts of the job.
-            letters = tuple(structs.replace(letter, reason="") for letter in snapshot.dead_letters)
-            snapshot = structs.replace(snapshot, dead_letters=letters)
-        return snapshot
-
-    async def _redrive(self, sender: Identity, query: Redrive) -> Redriven:
-        require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
-        runner, task = self._running(query.queue)
-        count = task.redrive(
-            f"{sender.name}/redrive/{query.request}", None if query.jobs is None else set(query.jobs)
-        )
-        await runner.commit()
-        return Redriven(count)
-
     async def _cancel(self, sender: Identity, query: Cancel) -> Cancelled:
         require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
         runner, task = self._running(query.queue)
@@ -170,10 +136,10 @@ class QueueServer:
         require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
         runner, task = self._running(query.queue)
         before = task.purged
-        task.purge(only_dead=query.only_dead)
+        task.purge()
         runner.check_room()
-        finished = query.only_dead or await _reaches_end(runner)
-        if finished and not query.only_dead:
+        finished = await _reaches_end(runner)
+        if finished:
             task.end_purge()
         after = task.purged
         await runner.commit()

@@ -13,10 +13,10 @@ from meshfold.core.errors import WiringError
 from meshfold.core.model.route import require_same_schema
 from meshfold.mesh.consumers.dead_letters import DEAD_BYTES_MAX
 from meshfold.mesh.member.work_names import work_pattern
+from meshfold.mesh.store.options import ReadOptions
 
 __all__ = ("QueueSettings",)
 
-DEFAULT_DESCRIPTOR: Final = MailboxDescriptor(capacity=1024, delivery_mode="mpmc_unique")
 #: The pauses add up to a quarter of an hour, so jobs outlast an outage of what they need.
 DEFAULT_RETRY: Final = Retry(20, backoff=1.0, backoff_max=60.0)
 #: Leases in the table never end by time: the host ends those of silent consumers.
@@ -42,48 +42,52 @@ class QueueSettings:
     jobs: Route[Any]
     descriptor: MailboxDescriptor
     results: Route[Any] | None
-    poison: Route[Any] | None
+    dead_letter_route: Route[Any] | None
     #: groups that keep their jobs while they have no consumers
     groups: tuple[str, ...]
+    #: where it begins without a checkpoint; None is the first stored job
+    start: ReadOptions | None = None
 
     @classmethod
     def of(
         cls,
         name: str,
         jobs: Route[Any],
-        descriptor: MailboxDescriptor | None,
+        descriptor: MailboxDescriptor,
         results: Route[Any] | None,
-        poison: Route[Any] | None,
+        dead_letter_route: Route[Any] | None,
         groups: Iterable[str] | None,
+        start: ReadOptions | None = None,
     ) -> QueueSettings:
         """Fill in the defaults."""
-        for route in (jobs, results, poison):
+        for route in (jobs, results, dead_letter_route):
             if route is not None and route.placeholders:
                 raise WiringError(
                     f"a queue cannot use {route.text}, which has placeholders",
-                    fix="let a singleton pass its events on to one route",
+                    fix="let a pipeline pass its events on to one route",
                     item=route.text,
                 )
-        descriptor = descriptor or DEFAULT_DESCRIPTOR
         descriptor = replace(descriptor, retry=descriptor.retry or DEFAULT_RETRY)
         if groups is None:
             groups = () if descriptor.delivery_mode == "mpmc_replicated" else DEFAULT_GROUP
         return cls(
-            name, jobs, descriptor, results, poison, (groups,) if isinstance(groups, str) else tuple(groups)
+            name,
+            jobs,
+            descriptor,
+            results,
+            dead_letter_route,
+            (groups,) if isinstance(groups, str) else tuple(groups),
+            start,
         )
 
     def __post_init__(self) -> None:
         work_pattern(self.name)
         given = self.descriptor
-        if (
-            given.overflow_policy != "block"
-            or given.spill is not None
-            or given.ordering_policy == "latest_only"
-        ):
+        if given.ordering_policy == "latest_only":
             raise WiringError(
                 f"{self.name} never overflows, because further jobs wait in {self.jobs.text}",
-                fix="leave out overflow_policy, spill and latest_only",
-                item="descriptor",
+                fix="choose another ordering_policy",
+                item="ordering_policy",
             )
         if given.capacity > CAPACITY_MAX or self.jobs_bytes > JOBS_BYTES_MAX:
             raise WiringError(
@@ -91,12 +95,14 @@ class QueueSettings:
                 fix=f"use less: further jobs wait in {self.jobs.text}",
                 item="capacity",
             )
-        if self.poison is not None:
-            require_same_schema(self.jobs, self.poison, "give the poison route the schema of the jobs")
+        if self.dead_letter_route is not None:
+            require_same_schema(
+                self.jobs, self.dead_letter_route, "give dead_letter_route the schema of the jobs"
+            )
         if not self.groups and not self.replicated:
             raise WiringError(f"{self.name} has no consumer group", fix="name one in `groups`", item="groups")
         if not to_seconds(given.lease, "lease") > 0:
-            raise WiringError(f"a lease cannot last {given.lease} s", fix="use more than 0", item="lease")
+            raise WiringError(f"a lease cannot last {given.lease} s", fix="use more than 0", item="job_lease")
         self.table()
 
     @property

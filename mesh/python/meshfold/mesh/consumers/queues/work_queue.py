@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import secrets
 import threading
+from collections import Counter
 from collections.abc import Iterable
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, Literal, Self, TypeVar
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of
@@ -13,6 +14,8 @@ from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.base.supervised import State
+from meshfold.mesh.consumers.consumer import Consumer, TaskStatus
 from meshfold.mesh.consumers.queues.consumer import QueueConsumer
 from meshfold.mesh.consumers.queues.host_client import HostClient
 from meshfold.mesh.consumers.queues.settings import QueueSettings
@@ -30,8 +33,8 @@ T = TypeVar("T")
 CONSUMERS_MAX: Final = 16
 
 
-class WorkQueue(Generic[T]):
-    """A queue of jobs across nodes. Made by `Node.queue`."""
+class WorkQueue(Consumer, Generic[T]):
+    """A queue of jobs across nodes. Made by `Node.queue`. With `host=False` it has no tasks and no counters: see `snapshot`."""
 
     def __init__(
         self,
@@ -51,9 +54,40 @@ class WorkQueue(Generic[T]):
         self._consumers: list[QueueConsumer[T]] = []
         self.name = settings.name
         #: this node's part in running the queue; None with `host=False`
-        self.work = work
+        self._hosted = work
         #: whether `close` was called
         self.closed = False
+
+    @property
+    def state(self) -> State:
+        """See `Consumer.state`."""
+        if self.closed:
+            return "closed"
+        return "ready" if self._hosted is None else self._hosted.state
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """Those of `QueueSnapshot`."""
+        return Counter() if self._hosted is None else self._hosted.counters
+
+    @property
+    def running(self) -> tuple[str, ...]:
+        """See `Consumer.running`."""
+        return () if self._hosted is None else self._hosted.running
+
+    def tasks(self) -> list[TaskStatus]:
+        """See `Consumer.tasks`."""
+        return [] if self._hosted is None else self._hosted.tasks()
+
+    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
+        """See `Consumer.ready`."""
+        return Reply(self._wait_ready(to_seconds(timeout, "timeout")), self._scope.loop)
+
+    async def _wait_ready(self, timeout_s: float) -> Self:
+        if self.closed:
+            raise WiringError(f"{self.name} was closed", fix="declare it again", item=self.name)
+        await (self._host.snapshot(timeout_s) if self._hosted is None else self._hosted.ready(timeout_s))
+        return self
 
     def consumer(
         self,
@@ -68,7 +102,7 @@ class WorkQueue(Generic[T]):
         :param group: None: a group of its own in the mode `mpmc_replicated`, else the first of the queue's groups
         :param name: the start of the member's name in listings
         :param prefetch: how many jobs are leased in advance, up to 1024. This makes short jobs much faster. They use up no attempt
-            while they wait, and go back to the queue if none is taken during the `lease` of its descriptor
+            while they wait, and go back to the queue if none is taken during the `job_lease` of the queue
         :param job_timeout: the time after which a running job counts as failed, so that another worker gets it. It is noticed
             within two seconds, and does not interrupt your code. None: a job may take any time
         :raises GrantDenied: without PAYLOAD_OPEN on the jobs, or without WRITE_REQUEST or OWN on the routes of the queue
@@ -117,13 +151,21 @@ class WorkQueue(Generic[T]):
         They go to the end of the queue, and their attempts begin at 1. Those that cannot be converted to the present schema
         stay.
 
-        :param jobs: the ids of the jobs; None for all
+        :param jobs: the ids of up to 1,000 jobs; None for all
         :param timeout: how long to wait
         :raises TransportTimeout: if no node runs the queue, or it holds more jobs than its capacity, as after a redrive
         :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
         """
-        timeout = to_seconds(timeout, "timeout")
-        return Reply(self._host.redrive(jobs, timeout), self._scope.loop)
+        return Reply(self._change_letters("redrive", jobs, to_seconds(timeout, "timeout")), self._scope.loop)
+
+    def discard(self, jobs: Iterable[str] | None = None, *, timeout: Duration = 10.0) -> Reply[int]:
+        """Remove dead letters for good. Return their number. Takes and raises what `redrive` does."""
+        return Reply(self._change_letters("discard", jobs, to_seconds(timeout, "timeout")), self._scope.loop)
+
+    async def _change_letters(
+        self, action: Literal["redrive", "discard"], jobs: Iterable[str] | None, timeout_s: float
+    ) -> int:
+        return (await self._host.change_letters(action, jobs, timeout_s)).letters
 
     def cancel(self, jobs: Iterable[str], *, timeout: Duration = 10.0) -> Reply[int]:
         """Remove jobs for all groups, whether they wait, run or are dead letters. Return how many were found.
@@ -139,18 +181,17 @@ class WorkQueue(Generic[T]):
         timeout = to_seconds(timeout, "timeout")
         return Reply(self._host.cancel(jobs, timeout), self._scope.loop)
 
-    def purge(self, *, only_dead: bool = False, timeout: Duration = 10.0) -> Reply[int]:
+    def purge(self, *, timeout: Duration = 10.0) -> Reply[int]:
         """Remove all jobs as `cancel` does, with the dead letters and those that wait in the route. Return their number.
 
         Jobs that are published during the call may be removed too. Other readers of the route keep their events.
 
-        :param only_dead: remove only the dead letters
         :param timeout: the time without progress
         :raises TransportTimeout: if no node runs the queue, or it cannot read its route. Some jobs may be removed
         :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
         """
         timeout = to_seconds(timeout, "timeout")
-        return Reply(self._host.purge(timeout, only_dead=only_dead), self._scope.loop)
+        return Reply(self._host.purge(timeout), self._scope.loop)
 
     def close(self) -> Reply[None]:
         """Close this node's consumers, and let another node run the queue. Its jobs stay. Idempotent."""
@@ -160,5 +201,5 @@ class WorkQueue(Generic[T]):
         with self._lock:
             self.closed = True
         await all_of([consumer.close() for consumer in self._consumers])
-        if self.work is not None:
-            await self.work.close()
+        if self._hosted is not None:
+            await self._hosted.close()

@@ -18,8 +18,9 @@ from typing import Final, Literal, TypeVar
 import msgspec
 
 from meshfold.consensus import RaftLog
-from meshfold.mesh.member.work_names import JOURNALS
-from meshfold.mesh.protocol.store import Anchor, InputProgress, Retention, Writer
+from meshfold.mesh.member.work_names import JOURNALS, TaskName
+from meshfold.mesh.protocol.consumers import ConsumerKind, TaskProgress
+from meshfold.mesh.protocol.store import Anchor, Retention, Writer
 from meshfold.mesh.voter.credential_renewal import GRANTS, logged_grant
 from meshfold.mesh.voter.policy_store import POLICY_KEY
 from meshfold.mesh.voter.rules_log import RulesLog
@@ -27,7 +28,7 @@ from meshfold.mesh.voter.store.usage import RouteUsage
 from meshfold.security import Grant, Identity, PolicyRecord
 from meshfold.security.grant_book import Policy
 
-__all__ = ("PREFIX", "ProgressRecord", "RouteRecord", "StoreCatalog", "StreamHead", "is_compacted")
+__all__ = ("PREFIX", "RouteRecord", "StoreCatalog", "StreamHead", "TaskRecord", "is_compacted", "task_key")
 
 T = TypeVar("T")
 
@@ -73,13 +74,29 @@ class RouteRecord(msgspec.Struct, frozen=True):
         return msgspec.json.decode(self.outline or self.schemas[-1], type=dict[str, object])
 
 
-class ProgressRecord(msgspec.Struct, frozen=True):
-    """How far a task had read at a commit."""
+class TaskRecord(msgspec.Struct, frozen=True):
+    """What a task has last reported. See `ConsumerRecords`."""
 
-    commit: int
-    inputs: list[InputProgress]
-    #: the account that has reported it
-    payer: str
+    name: str
+    task: str
+    kind: ConsumerKind
+    #: of the lease of its node; 0 without failover
+    token: int
+    node: str
+    node_id: str
+    #: of its outputs
+    producer: bytes
+    progress: TaskProgress
+
+    @property
+    def routes(self) -> list[str]:
+        """The addresses of its consumer's inputs."""
+        return [count.route for count in self.progress.inputs]
+
+
+def task_key(name: str, node: str, task: str) -> str:
+    """Return the key of a task's records. `node` is empty with failover."""
+    return f"{name} {node} {task}"
 
 
 def is_compacted(address: str, record: RouteRecord) -> bool:
@@ -150,10 +167,6 @@ class StoreCatalog:
         """The writers of a route, by hex tag."""
         return self._all(f"writer/{address}/", Writer)
 
-    def progress(self, journal: str) -> ProgressRecord | None:
-        """How far the task with a journal has read, as it has last told."""
-        return self._get(f"progress/{journal}", ProgressRecord)
-
     def capacity_bytes(self) -> int:
         """What the broker could hold when that was measured last; 0 if it never was."""
         return self._get("capacity", int) or 0
@@ -209,10 +222,6 @@ class StoreCatalog:
         """Save a writer of a route."""
         await self._put(f"writer/{address}/{tag.hex()}", writer)
 
-    async def put_progress(self, journal: str, progress: ProgressRecord) -> None:
-        """Save how far a task has read."""
-        await self._put(f"progress/{journal}", progress)
-
     async def put_capacity(self, size_bytes: int) -> None:
         """Save what the broker can hold."""
         await self._put("capacity", size_bytes)
@@ -226,7 +235,13 @@ class StoreCatalog:
         await self._put(f"signer/{node_pub.hex()}", node_pub)
 
     async def remove(self, address: str) -> None:
-        """Remove all records of a route."""
+        """Remove all records of a route. With a journal goes the record of its task."""
         writers = [f"writer/{address}/{tag}" for tag in self.writers(address)]
-        for key in (*writers, f"progress/{address}", f"usage/{address}", f"route/{address}"):
+        task = TaskName.of_journal(address)
+        of_task = (
+            [f"{kind}/{task_key(task.work, '', task.task)}" for kind in ("command", "consumer")]
+            if task
+            else []
+        )
+        for key in (*writers, *of_task, f"usage/{address}", f"route/{address}"):
             await self._log.delete(PREFIX + key)

@@ -25,6 +25,7 @@ from meshfold.mesh.member.enrolment.link_grants import carried, carries
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.member.work_names import JOURNALS, TaskName
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, account_of, is_mirror
 from meshfold.mesh.protocol.store import (
@@ -75,18 +76,17 @@ from meshfold.mesh.voter.rules_log import RulesLog
 from meshfold.mesh.voter.store.catalog import RouteRecord, StoreCatalog, is_compacted
 from meshfold.mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold.mesh.voter.store.consumer_quotas import ConsumerQuotas
+from meshfold.mesh.voter.store.consumer_records import ConsumerRecords
 from meshfold.mesh.voter.store.gauge import Gauge
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.limit_handlers import LimitHandlers
 from meshfold.mesh.voter.store.listing import StoredRoutes
-from meshfold.mesh.voter.store.readers import ReaderRecords
 from meshfold.mesh.voter.store.record_quotas import RecordQuotas, account_for
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.schemas import admit_schema, description_of
 from meshfold.mesh.voter.store.scrubber import Scrubber
 from meshfold.mesh.voter.store.stream import StoreStream
-from meshfold.mesh.voter.store.task_lags import TaskLags
 from meshfold.mesh.voter.store.usage import RouteUsage
 from meshfold.security import Identity
 from meshfold.security.capability import matches
@@ -147,10 +147,15 @@ class StoreHandlers:
         handlers.serve(DURABLE_TRIM, self.trim)
         handlers.serve(DURABLE_PURGE, self.purge)
         handlers.serve(DURABLE_STORE, self.store)
-        ReaderRecords(
+        ConsumerRecords(
             trust.book, records.audit, handlers, log, self._quotas, self._require, self._stored.state
         )
-        self.task_lags = TaskLags(handlers, self._catalog, self._quotas, self._require, self._stored.state)
+
+    def journals(self) -> list[str]:
+        """Return the addresses of the journals of all tasks. Empty unless this voter leads."""
+        if self._catalog.leading_term() is None:
+            return []
+        return list(filter(TaskName.of_journal, self._catalog.addresses(JOURNALS)))
 
     def start(self, scope: Scope) -> None:
         """Keep the stream from now on, whenever this voter leads."""

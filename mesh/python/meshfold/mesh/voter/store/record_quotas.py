@@ -23,7 +23,7 @@ from meshfold.mesh.protocol.replicas import member_of
 from meshfold.mesh.protocol.site_names import account_of
 from meshfold.mesh.protocol.store import Writer
 from meshfold.mesh.voter.rules_log import RulesLog
-from meshfold.mesh.voter.store.catalog import PREFIX, ProgressRecord, RouteRecord
+from meshfold.mesh.voter.store.catalog import PREFIX, RouteRecord, TaskRecord
 from meshfold.mesh.voter.store.quotas import fair_share
 from meshfold.security import Identity
 
@@ -33,10 +33,11 @@ __all__ = ("RecordQuotas", "account_for")
 POOL_BYTES: Final = 128 * 1024 * 1024
 READERS_MAX: Final = 32_768
 NO_ROLE_BYTES: Final = 6 * 1024 * 1024
-#: The charge for a route without its schemas, for a reader, and for an input of a task without its address. Their counters vary in size.
+#: The charge for a route without its schemas, for a task, and for each of its inputs and partitions. Their counters vary in size.
 ROUTE_BYTES: Final = 512
 READER_BYTES: Final = 512
 INPUT_BYTES: Final = 128
+PARTITION_BYTES: Final = 32
 #: Up to this size the record of a writer is always replaced, because renewed grants must not stop it.
 WRITER_BYTES: Final = 4096
 
@@ -66,12 +67,12 @@ def _charges(key: str, value: bytes) -> list[_Charge]:
     if kind == "writer":
         writer = Identity.parse(msgspec.msgpack.decode(value, type=Writer).identity)
         return [_Charge(account_for(name.rpartition("/")[0], writer.name), "bytes", len(key) + len(value))]
-    if kind == "reader":
-        member = member_of(name.rpartition("/")[0])
-        return [_Charge(member, "readers", 1), _Charge(member, "bytes", READER_BYTES)]
-    if kind == "progress":
-        task = msgspec.msgpack.decode(value, type=ProgressRecord)
-        return [_Charge(task.payer, "bytes", sum(INPUT_BYTES + len(read.route) for read in task.inputs))]
+    if kind == "consumer":
+        task = msgspec.msgpack.decode(value, type=TaskRecord)
+        member = member_of(task.node)
+        size_bytes = READER_BYTES + sum(INPUT_BYTES + len(route) for route in task.routes)
+        size_bytes += PARTITION_BYTES * len(task.progress.sent)
+        return [_Charge(member, "readers", 1), _Charge(member, "bytes", size_bytes)]
     return []
 
 
@@ -126,7 +127,7 @@ class RecordQuotas:
         pool = {"bytes": POOL_BYTES, "routes": ROUTES_MAX, "readers": READERS_MAX}[resource]
         limit = fair_share(pool, self._totals[resource] - used)
         reason = f"a member and its replicas may use half of what the others leave of {pool}"
-        fix = "use keys instead of routes, or remove unused ones with `meshfold route purge` and `meshfold reader forget`"
+        fix = "use keys instead of routes, or remove unused ones with `meshfold route purge` and `meshfold consumer forget`"
         if resource == "bytes" and limit > NO_ROLE_BYTES and not self._rules.is_trusted(account):
             limit = NO_ROLE_BYTES
             reason = "that is the quota of a member without a role, and its replicas"

@@ -1,4 +1,4 @@
-// The nodes with their disks and clocks, elections, connectors and work.
+// The nodes with their disks and clocks, elections, connectors and consumers.
 import { html } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { fleetsOfNodes } from "../fleets.js";
@@ -38,12 +38,13 @@ const CONNECTORS = [
   ["Last worked", (row) => (row.worked_ms ? ago((Date.now() - row.worked_ms) / 1000) : "never"), "number"],
 ];
 const TASKS = [
-  ["Work", (task) => html`<b>${task.work}</b>`],
+  ["Consumer", (task) => html`<b>${task.work}</b> ${badge(task.kind)}`],
   ["Task", (task) => task.task],
   ["Node", (task) => task.node],
   ["Read", (task) => count(task.counters.read), "number"],
   ["Published", (task) => count(task.counters.published), "number"],
-  ["Jobs", (task) => task.gauges.jobs ?? "–", "number"],
+  ["Waiting", (task) => task.gauges.jobs ?? task.gauges.waiting ?? "–", "number"],
+  ["Missed", (task) => count(task.counters.missed ?? 0), "number"],
   ["Dead letters", (task) => task.gauges.dead_letters ?? "–", "number"],
 ];
 
@@ -61,6 +62,6 @@ export function HealthView({ mesh, subject }) {
     <${Card} title="Nodes"><${Table} columns=${aged} rows=${nodes} id=${(node) => node.name} first=${FIRST_ROWS} empty="No node matches." /><//>
     ${connectors.length > 0 && html`<${Card} title="Connectors"><${Table} columns=${CONNECTORS} rows=${connectors} first=${FIRST_ROWS} /><//>`}
     ${tasks.length > 0 && html`
-      <${Card} title="Work and queues" aside="Counted across takeovers and restarts"><${Table} columns=${TASKS} rows=${tasks} id=${(task) => `${task.node}/${task.work}/${task.task}`} /><//>`}
+      <${Card} title="Consumers" aside="Counted across takeovers and restarts"><${Table} columns=${TASKS} rows=${tasks} first=${FIRST_ROWS} id=${(task) => `${task.node}/${task.work}/${task.task}`} /><//>`}
     <${Card} title="Elections"><${Table} columns=${columns} rows=${mesh.groups} id=${(group) => group.group} empty="No voter answers." /><//>`;
 }

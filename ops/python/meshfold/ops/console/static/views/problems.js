@@ -84,27 +84,28 @@ function Letters({ held: { holder, dead, letters, error }, mayChange }) {
     <${Action} name="redrive" subject=${subject(letter.event)} question="Deliver this event to ${who} again?" done="Redriven">Redrive<//>`;
   const columns = [
     ["Reason and value", (letter) => html`<${Reason} letter=${letter} subject=${subject(letter.event)} />`, "wide"],
-    ...(holder.kind === "reader" ? [["Put aside", (letter) => clock(letter.at_ms), "number"]] : []),
+    ["Attempts", (letter) => count(letter.attempts), "number"],
+    ["Given up", (letter) => clock(letter.at_ms), "number"],
     ["Causes", (letter) => html`<a href=${href("why", letter.event)}>Why?</a>`],
     ...(mayChange ? [["Change", redrive, "last"]] : []),
   ];
   const aside = html`
-    ${holder.route ? routeLink(holder.route) : holder.kind === "work" ? `work, task ${holder.task}` : "queue"}
+    ${badge(holder.kind)} ${/^(main|queue)$/.test(holder.task) ? "" : `task ${holder.task}`} ${routeLink(holder.route)}
     ${mayChange && !error && html`
       <${Action} name="redrive" subject=${subject(null)} question="Deliver all dead letters of ${who} again?" done="Redriven">Redrive all<//>`}`;
   return html`
     <${Card} title="${holder.name} at ${holder.node}: ${plural(dead, "dead letter")}" aside=${aside}>
-      ${error ? problem(error) : html`<${Table} columns=${columns} rows=${letters} id=${(letter) => letter.event} first=${FIRST_ROWS} />`}
+      ${error ? problem(error) : html`<${Table} columns=${columns} rows=${letters} id=${(letter) => letter.event + letter.group} first=${FIRST_ROWS} />`}
       ${!error && dead > sum(letters, (letter) => letter.events) && note(`Only the newest ${letters.length} are listed.`)}
     <//>`;
 }
 
 function DeadLetters({ mesh }) {
   const feed = useFeed("letters");
-  if (!feed.data?.holders.length) return html`<${Card} title="Dead letters">${feed.data ? note("No handler, sink, work or queue reports one.") : waiting(feed)}<//>`;
+  if (!feed.data?.holders.length) return html`<${Card} title="Dead letters">${feed.data ? note("No consumer reports one.") : waiting(feed)}<//>`;
   return html`
     ${feed.data.holders.map((held) => html`<${Letters} key=${JSON.stringify(held.holder)} held=${held} mayChange=${mesh.administers} />`)}
-    ${feed.data.more > 0 && note(`${count(feed.data.more)} more have dead letters. See \`meshfold reader ls\` and \`meshfold work ls\`.`)}`;
+    ${feed.data.more > 0 && note(`${count(feed.data.more)} more have dead letters. See \`meshfold consumer ls\`.`)}`;
 }
 
 export function ProblemsView({ mesh }) {

@@ -8,11 +8,18 @@ import time
 from collections import Counter
 from typing import Any
 
+import msgspec
 import pytest
 from meshfold.core import Event, Rejected, Retry, Route, Schema, route
 from meshfold.core.errors import TransportTimeout, WiringError
 from meshfold.mesh import Bridge, Handler, Node
+from meshfold.mesh.consumers.checkpoints.disk import DiskCheckpoints
+from meshfold.mesh.consumers.checkpoints.records import JournalState
+from meshfold.mesh.consumers.handlers.saved_offset import SavedOffset
+from meshfold.mesh.store.position import Position, Seen
 from meshfold.testing import SimulatedMesh
+from node_parts import parts_of
+from owning import let_all_own
 from storing import COUNTS, LIVE_COUNTS
 
 NEWER = Route(COUNTS.addr, Schema.of(str, version=2)).with_options(keep="7d")
@@ -136,16 +143,16 @@ async def test_only_the_bad_event_of_a_batch_becomes_a_dead_letter_and_can_be_re
     office = await mesh.restart("office")
     handler = office.on(COUNTS, batch=50, retry=Retry(2))(save)
     await handler.ready()
-    assert "meshfold reader show office save" in await problems(mesh)
-    (letter,) = (await mesh.command("reader show office save --json")).json["dead_letters"]
+    assert "meshfold consumer show save --node office" in await problems(mesh)
+    (letter,) = (await mesh.command("consumer show save --json")).json["consumers"][0]["dead_letters"]
     assert "no such customer" in letter["reason"]
-    assert (await mesh.command(f"reader show office save --event {letter['event']}")).out.endswith("37\n")
+    assert (await mesh.command(f"consumer show save --event {letter['event']}")).out.endswith("37\n")
 
-    await mesh.command("reader redrive office save")
+    await mesh.command("consumer redrive save")
     await mesh.advance(5)
     assert handler.counters["dead_letters"] == 1
     bad.clear()
-    await mesh.command("reader redrive office save")
+    await mesh.command("consumer redrive save")
     await mesh.until(lambda: not handler.counters["dead_letters"])
     assert saved[99:] == [37]
     handler = (await mesh.restart("office")).on(COUNTS, batch=50)(save)
@@ -211,7 +218,7 @@ async def test_handlers_of_one_route_have_their_own_positions_and_get_the_events
     for name in ("first", "second"):
         edge.on(COUNTS, name=name)(lambda _, name=name: calls.update([name]))  # type: ignore[misc]
     await mesh.until(lambda: calls == {"first": 3, "second": 3})
-    with pytest.raises(WiringError, match="named first already"):
+    with pytest.raises(WiringError, match="has a consumer named first"):
         edge.on(COUNTS, name="first")(print)
 
 
@@ -235,7 +242,7 @@ def _generator(_: int) -> Any:
 @pytest.mark.parametrize(
     ("function", "options"),
     [
-        (lambda _: None, {}),
+        (print, {"name": "Not valid"}),
         (_generator, {}),
         (lambda: None, {"name": "a"}),
         (print, {"concurrency": 0}),
@@ -276,7 +283,7 @@ async def test_a_handler_waits_for_a_newer_program_and_puts_its_events_aside_aft
 
     texts: list[str] = []
     await (await mesh.restart("office")).on(NEWER, name="save")(texts.append).ready()
-    await mesh.command("reader redrive office save")
+    await mesh.command("consumer redrive save")
     await mesh.until(lambda: texts == ["a", "b"])
 
 
@@ -416,5 +423,91 @@ async def test_an_error_whose_text_is_not_unicode_makes_a_dead_letter(
 
     await mesh.advance(10)
     assert (save.counters["handled"], save.counters["dead_letters"]) == (1, 1)
-    assert r"caf\udce9.csv" in (await mesh.command("reader show office save")).out
+    assert r"caf\udce9.csv" in (await mesh.command("consumer show save")).out
     await mesh.command("exceptions")
+
+
+@pytest.mark.parametrize("option", [{"since": "first"}, {"failover": True}])
+@pytest.mark.parametrize("r", [LIVE_COUNTS, LATEST_LIMITS], ids=["live", "latest"])
+def test_a_route_without_a_history_has_no_offset(r: Route[int], option: dict[str, Any]) -> None:
+    with pytest.raises(WiringError, match="keep="):
+        Node.on(None, r, **option)  # type: ignore[call-overload]  # it is refused before the node is used
+
+
+async def test_names_do_not_depend_on_the_order_of_the_handlers(mesh: SimulatedMesh) -> None:
+    office = await mesh.start("office")
+    assert office.on(COUNTS)(lambda _: None).name == f"on/{COUNTS.text}"
+    assert office.on(COUNTS)(abs).name == "abs"
+    with pytest.raises(WiringError, match="NAME/{route}"):
+        office.on(LIMITS)(abs)
+    assert office.on(LIMITS, name="abs/{route}")(abs).name == "abs/edge/grid/limit"
+    with pytest.raises(WiringError, match="has a consumer named abs"):
+        office.pipeline("abs")(lambda graph: graph.pipe(COUNTS).into(route("office/a/b", int, keep="1d")))
+
+
+async def test_a_handler_with_another_route_gets_its_earlier_events(mesh: SimulatedMesh) -> None:
+    edge, office = await mesh.start("edge", "office")
+    await edge.publish(LIMITS, 300, until="durable")
+    await stored(edge, range(2))
+    saved: list[int] = []
+    for r in (COUNTS, LIMITS, COUNTS):
+        handler = office.on(r, name="save")(saved.append)
+        await mesh.advance(2)
+        await handler.close()
+    assert saved == [0, 1, 300]
+
+
+async def test_idle_handlers_take_no_checkpoints(
+    mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    edge, office = await mesh.start("edge", "office")
+    await stored(edge, range(2))
+    office.on(COUNTS)(abs)
+    await mesh.advance(40)
+    monkeypatch.setattr(DiskCheckpoints, "commit", None)
+    await edge.publish(LIMITS, 300, until="durable")
+    await mesh.advance(70)
+    assert await problems(mesh) == ""
+    monkeypatch.undo()
+
+
+def test_the_checkpoint_of_an_offset_has_only_the_producers_that_have_moved() -> None:
+    position = Position(sources={b"%24d" % number: Seen([(1, 5)]) for number in range(1000)})
+    state = JournalState()
+    offset = SavedOffset({})
+    sizes: list[int] = []
+    for number in range(600):
+        position.touch(b"%24d" % number).add(6, 7)
+        position.sources.pop(b"%24d" % (999 - number % 10), None)
+        record = state.change(0, number + 1, offset.capture(position, whole=False), [])
+        state.apply(record)
+        offset.committed()
+        sizes.append(len(msgspec.msgpack.encode(record)))
+    restored = SavedOffset(state.joined()).position
+    assert restored is not None and restored.encode() == position.encode()
+    assert sum(sizes[1:]) / len(sizes) < 300 and state.size_bytes < 3 * sizes[0]
+
+
+async def test_with_failover_what_a_handler_has_published_survives_its_node(mesh: SimulatedMesh) -> None:
+    notices = route("plant/sms/notices", bytes, keep="7d")
+
+    async def worker(node: Node, stop: asyncio.Event) -> None:
+        @node.on(COUNTS, failover=True)
+        async def notify(number: int) -> None:
+            await node.publish(notices, bytes([number]))
+
+    async def never_store(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    await let_all_own(mesh, "plant")
+    edge, first = await mesh.start("edge", ("first", worker))
+    await mesh.advance(3)
+    await mesh.start(("second", worker))
+    log = parts_of(first).store.routes.log
+    store = log.store
+    log.store = lambda r, *rest: never_store() if r == notices else store(r, *rest)
+    await stored(edge, range(1))
+    await mesh.advance(3)
+    mesh.kill("first")
+    await mesh.advance(10)
+    assert [event.value for event in await edge.history(notices)] == [b"\0"]

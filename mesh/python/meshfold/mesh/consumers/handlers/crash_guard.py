@@ -1,0 +1,99 @@
+"""`CrashGuard`: finds the event that ends the process of its handler at every start.
+
+A handler that has crashed twice in a row becomes **careful**: it handles one event at a time, and a checkpoint says which one that is.
+An event gets a **strike** if the process ends meanwhile. With three strikes it becomes a dead letter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Final
+
+import msgspec
+
+__all__ = ("STRIKES_MAX", "CrashGuard", "Crashes")
+
+STRIKES_MAX: Final = 3
+#: Crashes in a row after which a handler is careful.
+CAREFUL_AFTER: Final = 2
+#: A row of crashes ends when the handler has finished so many events, or all that are stored.
+SURVIVED_EVENTS: Final = 8192
+#: Seconds for which a handler is careful if no event has a strike. One event at a time is slow.
+CAREFUL_S: Final = 10.0
+SUSPECTS_MAX: Final = 16
+
+
+class Crashes(msgspec.Struct, array_like=True):
+    """What a checkpoint has of them."""
+
+    running: bool = False
+    in_a_row: int = 0
+    #: the id of the event that is handled alone
+    handling: str = ""
+    strikes: dict[str, int] = {}
+
+
+class CrashGuard:
+    """The crashes of one task. It changes `crashes`, which must be saved before the first event.
+
+    :param commit: returns when a checkpoint has them
+    :param has_survived: whether this process has seen the last run end, so that it was no crash
+    """
+
+    def __init__(
+        self, crashes: Crashes, commit: Callable[[], Awaitable[None]], *, has_survived: bool
+    ) -> None:
+        self._crashes = crashes
+        self._commit = commit
+        self._now = asyncio.get_running_loop().time
+        self._alone = asyncio.Lock()
+        self._careful_until: float | None = None
+        self._finished = 0
+        if crashes.running and not has_survived:
+            crashes.in_a_row += 1
+            if crashes.handling:
+                crashes.strikes[crashes.handling] = crashes.strikes.pop(crashes.handling, 0) + 1
+                crashes.strikes = dict(list(crashes.strikes.items())[-SUSPECTS_MAX:])
+        crashes.handling = ""
+        crashes.running = True
+
+    @property
+    def guilty(self) -> list[str]:
+        """The ids of the events with too many strikes."""
+        return [event for event, strikes in self._crashes.strikes.items() if strikes >= STRIKES_MAX]
+
+    @property
+    def is_careful(self) -> bool:
+        """Whether each event has to be handled `alone`."""
+        if self._crashes.in_a_row < CAREFUL_AFTER:
+            return False
+        until = self._careful_until
+        return bool(self._crashes.strikes) or until is None or self._now() < until
+
+    @contextlib.asynccontextmanager
+    async def alone(self, event: str) -> AsyncGenerator[None, None]:
+        """Handle an event in this block. The blocks of other events wait."""
+        async with self._alone:
+            self._crashes.handling = event
+            try:
+                await self._commit()
+                yield
+            finally:
+                self._crashes.handling = ""
+            self._crashes.strikes.pop(event, None)
+            self._careful_until = self._careful_until or self._now() + CAREFUL_S
+            await self._commit()
+
+    def finished(self, events: int, *, is_through: bool = False) -> bool:
+        """Count finished events. Return whether that has ended a row of crashes.
+
+        :param is_through: whether the handler has finished all that is stored
+        """
+        self._finished += events
+        if not self._crashes.in_a_row or not (is_through or self._finished >= SURVIVED_EVENTS):
+            return False
+        self._crashes.in_a_row = 0
+        self._crashes.strikes = {}
+        return True

@@ -1,0 +1,267 @@
+"""`ConsumerRecords`: the tasks of all consumers in the control log, and the commands that wait for them.
+
+| key below `durable/` | record |
+|---|---|
+| `consumer/NAME NODE TASK` | a `TaskRecord`. NODE has its checkpoint on its disk, and is empty with failover |
+| `command/NAME NODE TASK` | the command that it has not applied yet |
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import msgspec
+
+from meshfold.consensus import RaftLog
+from meshfold.core import Address
+from meshfold.core.errors import WiringError
+from meshfold.core.model.registry import Action
+from meshfold.mesh.member.audit_log import AuditLog
+from meshfold.mesh.member.authorization import require_action
+from meshfold.mesh.member.work_names import (
+    TaskName,
+    may_list_consumer,
+    require_consumer_control,
+    require_work,
+)
+from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.consumers import (
+    CONSUMER_COMMAND,
+    CONSUMER_FORGET,
+    CONSUMER_LIST,
+    CONSUMER_PRODUCER,
+    CONSUMER_REGISTER,
+    ConsumerCommand,
+    ConsumerKind,
+    ConsumerName,
+    FindProducer,
+    InputCount,
+    ListedTask,
+    ListTasks,
+    PendingCommand,
+    ProducingTask,
+    RegisterTask,
+    SubmitCommand,
+    TaskPage,
+    TaskProgress,
+)
+from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX
+from meshfold.mesh.protocol.store import RouteState
+from meshfold.mesh.rpc.responder import Handlers
+from meshfold.mesh.store.entry import Origin
+from meshfold.mesh.voter.store.catalog import PREFIX, TaskRecord, task_key
+from meshfold.mesh.voter.store.record_quotas import RecordQuotas
+from meshfold.security import GrantBook, Identity
+
+__all__ = ("ConsumerRecords",)
+
+TASKS: Final = f"{PREFIX}consumer/"
+COMMANDS: Final = f"{PREFIX}command/"
+#: A page ends with the record that takes it beyond this size.
+PAGE_BYTES: Final = 96 * 1024
+
+
+def _decode(value: bytes) -> TaskRecord:
+    return msgspec.msgpack.decode(value, type=TaskRecord)
+
+
+class ConsumerRecords:
+    """Answers the queries about consumers at the voter that leads.
+
+    :param require: returns the address of a route if a member may take an action on it, and raises otherwise
+    :param state: returns what this voter knows of the route with an address
+    """
+
+    def __init__(
+        self,
+        book: GrantBook,
+        audit: AuditLog,
+        handlers: Handlers,
+        log: RaftLog,
+        quotas: RecordQuotas,
+        require: Callable[[Identity, Action, str], Address],
+        state: Callable[[str], RouteState | None],
+    ) -> None:
+        self._book = book
+        self._audit = audit
+        self._log = log
+        self._quotas = quotas
+        self._require = require
+        self._state = state
+        self._changing_commands = asyncio.Lock()
+        handlers.serve(CONSUMER_REGISTER, self._register)
+        handlers.serve(CONSUMER_LIST, self._list)
+        handlers.serve(CONSUMER_COMMAND, self._submit)
+        handlers.serve(CONSUMER_FORGET, self._forget)
+        handlers.serve(CONSUMER_PRODUCER, self._find_producer)
+
+    def _command(self, key: str) -> ConsumerCommand | None:
+        saved = self._log.state.values.get(COMMANDS + key)
+        return None if saved is None else msgspec.msgpack.decode(saved.value, type=ConsumerCommand)
+
+    async def _values(self, prefix: str) -> dict[str, bytes]:
+        """Return the records whose keys begin with a text, in the order of the keys."""
+        # Proves that this voter leads, and has every record.
+        await self._log.get(TASKS)
+        saved = self._log.state.snapshot(TASKS + prefix)
+        return {key.removeprefix(TASKS): saved[key].value for key in sorted(saved)}
+
+    def _checked(self, sender: Identity, query: RegisterTask) -> TaskRecord:
+        name = TaskName(query.name, query.task)
+        try:
+            progress = msgspec.msgpack.decode(query.progress, type=TaskProgress)
+        except msgspec.MsgspecError as error:
+            raise WiringError(f"the progress of {name.text} is not valid: {error}", item="progress") from None
+        if query.token:
+            require_work(self._book, sender, name.work, Action.OWN)
+        inputs = [
+            msgspec.structs.replace(count, route=self._require(sender, Action.META_READ, count.route).text)
+            for count in progress.inputs
+        ]
+        origin = name.election.encode() if query.token else name.local_origin_name(sender.tag)
+        return TaskRecord(
+            name=name.work,
+            task=name.task,
+            kind=query.kind,
+            token=query.token,
+            node=sender.name,
+            node_id=sender.tag.hex(),
+            producer=Origin.logical(origin, b"").producer,
+            progress=msgspec.structs.replace(progress, inputs=inputs),
+        )
+
+    async def _register(self, sender: Identity, query: RegisterTask) -> PendingCommand:
+        record = self._checked(sender, query)
+        key = task_key(record.name, "" if record.token else record.node, record.task)
+        known = await self._log.get(TASKS + key)
+        if known is not None and _decode(known.value).token > record.token:
+            # Another node has taken over.
+            return PendingCommand(None)
+        value = msgspec.msgpack.encode(record)
+        if known is None or known.value != value:
+            with self._quotas.reserved((f"consumer/{key}", record)):
+                await self._log.put(TASKS + key, value)
+        async with self._changing_commands:
+            command = self._command(key)
+            if command is not None and command.id == record.progress.command.id:
+                await self._log.delete(COMMANDS + key)
+                return PendingCommand(None)
+        return PendingCommand(command)
+
+    def _may_list(self, sender: Identity, record: TaskRecord) -> bool:
+        return may_list_consumer(self._book, sender, record.name, record.routes)
+
+    async def _list(self, sender: Identity, query: ListTasks) -> TaskPage:
+        tasks: list[ListedTask] = []
+        size_bytes = 0
+        for key, value in (await self._values(query.name and f"{query.name} ")).items():
+            if key > query.after and self._may_list(sender, record := _decode(value)):
+                tasks.append(self._listed(key, record))
+                size_bytes += len(value)
+                if len(tasks) == PAGE_ROUTES_MAX or size_bytes >= PAGE_BYTES:
+                    return TaskPage(tasks, key)
+        return TaskPage(tasks, "")
+
+    def _listed(self, key: str, record: TaskRecord) -> ListedTask:
+        return ListedTask(
+            name=record.name,
+            task=record.task,
+            kind=record.kind,
+            failover=bool(record.token),
+            node=record.node,
+            producer=record.producer,
+            progress=record.progress,
+            command=self._command(key),
+            stored=[_count(route, state) for route, state in self._states(record)],
+        )
+
+    def _states(self, record: TaskRecord) -> Iterator[tuple[str, RouteState]]:
+        return ((route, state) for route in record.routes if (state := self._state(route)) is not None)
+
+    async def _find_producer(self, sender: Identity, query: FindProducer) -> ProducingTask:
+        if not self._book.grants_of(sender.tag):
+            require_action(self._book, sender, Action.META_READ, "see who runs a consumer")
+        for value in (await self._values("")).values():
+            if query.producer in value and (record := _decode(value)).producer == query.producer:
+                task = TaskName(record.name, record.task).text if self._may_list(sender, record) else ""
+                return ProducingTask(record.node, record.node_id, task)
+        return ProducingTask()
+
+    async def _controlled(
+        self, sender: Identity, consumer: ConsumerName, action: str
+    ) -> dict[str, TaskRecord]:
+        """Return the tasks of a consumer by their keys, if the sender may change it."""
+        values = await self._values(task_key(consumer.name, consumer.node, ""))
+        records = {key: _decode(value) for key, value in values.items()}
+        if not records:
+            fix = "`meshfold consumer ls` lists all"
+            raise WiringError(f"there is no consumer {consumer.name}", fix=fix, item=consumer.name)
+        routes = sorted({route for record in records.values() for route in record.routes})
+        require_consumer_control(
+            self._book, sender, consumer.name, routes, action, failover=not consumer.node
+        )
+        short = Address.parse(routes[0]).short if routes else ""
+        self._audit.note(
+            sender.name, f"{action} consumer", short, True, f"{consumer.name} {consumer.node}".strip()
+        )
+        return records
+
+    async def _submit(self, sender: Identity, query: SubmitCommand) -> Nothing:
+        records = await self._controlled(sender, query.consumer, query.action)
+        readers = {key: record for key, record in records.items() if record.progress.received is None}
+        name = query.consumer.name
+        if not readers:
+            raise WiringError(
+                f"the task that reads the inputs of {name} is not known", fix="start it", item=name
+            )
+        async with self._changing_commands:
+            for key, record in readers.items():
+                _require_support(record.kind, query)
+                if (waiting := self._command(key)) is not None and waiting.id != query.id:
+                    raise WiringError(
+                        f"the consumer {name} has not done its {waiting.action} yet",
+                        fix="start it first, or withdraw that command with `meshfold consumer forget`",
+                        item=name,
+                    )
+            for key, record in readers.items():
+                await self._log.put(COMMANDS + key, msgspec.msgpack.encode(self._resolved(query, record)))
+        return NOTHING
+
+    def _resolved(self, query: SubmitCommand, record: TaskRecord) -> ConsumerCommand:
+        states = list(self._states(record))
+        end_ns = max((state.newest.time_ns + 1 for _, state in states), default=0)
+        if query.since_ns is not None and query.since_ns < end_ns:
+            return ConsumerCommand(query.id, query.action, query.since_ns, query.event)
+        stored = [_count(route, state) for route, state in states]
+        return ConsumerCommand(query.id, query.action, end_ns, query.event, stored)
+
+    async def _forget(self, sender: Identity, query: ConsumerName) -> Nothing:
+        for key in await self._controlled(sender, query, "forget"):
+            await self._log.delete(COMMANDS + key)
+            await self._log.delete(TASKS + key)
+        return NOTHING
+
+
+def _count(route: str, state: RouteState) -> InputCount:
+    return InputCount(route, state.generation, state.expired_events + state.events)
+
+
+def _require_support(kind: ConsumerKind, query: SubmitCommand) -> None:
+    name = query.consumer.name
+    if kind == "queue" and query.event:
+        fix = f"remove the job with `meshfold queue cancel {name} --job ID`"
+        raise WiringError(f"{name} is a queue, whose jobs have no order", fix=fix, item=name)
+    if kind == "queue" and query.action != "skip":
+        raise WiringError(
+            f"{name} is a queue, so it cannot {query.action}: its workers may hold jobs that it would deliver again",
+            fix="empty it with `meshfold queue purge`, or declare it under a new name with since=",
+            item=name,
+        )
+    if kind == "pipeline" and query.event:
+        raise WiringError(
+            f"{name} is a pipeline, which cannot skip a single event",
+            fix="an event that fails becomes a dead letter after its retries; to skip a backlog, pass --to",
+            item=name,
+        )

@@ -1,0 +1,269 @@
+"""`meshfold consumer` does the same for every kind of consumer, with checkpoints on the disk and at the broker."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import meshfold as mf
+import pytest
+from consumer_kinds import EFFECTS, KINDS, PIPELINES, Job
+from meshfold.core.errors import GrantDenied
+from meshfold.mesh.consumers import dead_letters
+from meshfold.mesh.protocol.consumers import (
+    CONSUMER_COMMAND,
+    CONSUMER_LETTERS,
+    CONSUMER_SHOW,
+    ChangeLetters,
+    ConsumerName,
+    ShowTasks,
+    SubmitCommand,
+)
+from meshfold.mesh.telemetry.metrics import render
+from meshfold.testing import SimulatedMesh
+from simulated_work import NUMBERS, RESULTS
+
+IDLE = {"lag": 0, "dead": 0, "missed": 0, "running": True, "pending": None}
+
+
+async def with_rejected(mesh: SimulatedMesh, kind: str, *rejected: int) -> Job:
+    mesh.allow_failures("no price")
+    job = await Job.create(mesh, kind)
+    job.error = lambda number: mf.Rejected("no price") if number in rejected else None
+    await job.start()
+    return job
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_dead_letters_are_shown_everywhere_survive_a_kill_and_are_redriven_or_discarded(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    mesh = simulated_mesh
+    job = await with_rejected(mesh, kind, 2, 3)
+    events = await job.store(1, 2, 3)
+    await job.has_done(1)
+    mesh.kill("worker")
+    worker = await mesh.restart("worker")
+    await mesh.advance(10)
+    assert await job.listed() == IDLE | {"dead": 2}
+    problems = (await mesh.status()).problems
+    assert all("the consumer job" in line and "`meshfold consumer show job" in line for line in problems)
+    assert sum(int(line.split("has dead letters: ")[1][0]) for line in problems) == 2
+    metrics = render([await worker.report()]).decode().splitlines()
+    assert sum(float(line.split()[-1]) for line in metrics if 'what="dead_letters"}' in line) == 2
+    (letter,) = await job.dead_letters(f"--event {events[1].id}")
+    assert "no price" in letter["reason"] and letter["at_ms"] >= events[1].time // 10**6
+    assert (letter["value"], letter["attempts"]) == ("2", 1)
+
+    job.error = lambda number: None
+    assert (await job.command(f"discard --event {events[2].id} --yes")).json["discarded"] == 1
+    assert (await job.command(f"redrive --event {events[2].id}", check=False)).code == 1
+    assert (await job.command("redrive")).json["redriven"] == 1
+    await job.has_done(2)
+    assert await job.listed() == IDLE
+    assert not (await mesh.status()).problems
+
+
+@pytest.mark.parametrize("kind", (*EFFECTS, "queue+failover"))
+async def test_retries_are_counted_and_a_redrive_survives_a_kill(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures("no price")
+    job = await Job.create(mesh, kind)
+    job.options = {"retry": mf.Retry(2)}
+    job.error = lambda number: KeyError("no price") if number == 2 else None
+    await job.start()
+    await job.store(1, 2)
+    await mesh.advance(5)
+    await job.has_done(1)
+    assert [letter["attempts"] for letter in await job.dead_letters()] == [job.calls[2]] == [3]
+
+    job.is_held = True
+    await job.command("redrive")
+    mesh.kill("worker")
+    job.is_held = False
+    job.error = lambda number: None
+    await mesh.restart("worker")
+    await job.has_done(2)
+    assert await job.listed() == IDLE
+
+
+@pytest.mark.parametrize("kind", EFFECTS[:3])
+async def test_a_full_dead_letter_store_makes_a_handler_wait(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr(dead_letters, "DEAD_MAX", 5)
+    job = await with_rejected(simulated_mesh, kind, *range(12))
+    await job.store(*range(12))
+    await simulated_mesh.advance(3)
+    assert await job.listed() == IDLE | {"dead": 5, "lag": 7}
+    assert "its dead-letter store is full" in (await simulated_mesh.status()).problems[0]
+    job.error = lambda number: None
+    for _ in range(3):
+        await job.command("redrive")
+        await simulated_mesh.advance(1)
+    await job.has_done(*range(12))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_start(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    mesh = simulated_mesh
+    job = await Job.create(mesh, kind)
+    await job.start()
+    await job.store(1, 2)
+    await job.has_done(1, 2)
+    assert "runs on worker" in (await job.command("forget", check=False)).err
+    await mesh.stop("worker")
+    await job.store(3, 4, 5)
+    assert not (await job.command("skip --to now --yes")).json["done"]
+    assert await job.listed() == IDLE | {"running": False, "lag": 3, "pending": "skip"}
+    assert "has not done its skip" in (await job.command("skip --to now --yes", check=False)).err
+
+    await job.store(6)
+    await mesh.restart("worker")
+    await job.has_done(6)
+    await mesh.advance(5)
+    assert await job.listed() == IDLE
+    assert (await job.command("show")).json["consumers"][0]["counters"]["skipped"] == 3
+    await mesh.stop("worker")
+    await job.command("forget")
+    assert "no consumer" in (await mesh.command("consumer ls")).out
+
+
+@pytest.mark.parametrize("kind", KINDS[:-1])
+async def test_a_rewind_reads_again_but_never_skips_and_a_reset_begins_at_since(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures("no price")
+    job = await Job.create(mesh, kind)
+    await job.store(1)
+    await mesh.advance(2)
+    job.options = {"since": datetime.now(UTC)}
+    job.error = lambda number: mf.Rejected("no price") if number == 3 else None
+    await job.start()
+    await job.store(2, 3)
+    await job.has_done(2)
+    job.error = lambda number: None
+    assert (await job.command("rewind --yes")).json["done"]
+    await job.has_done(1, 2, 3)
+    assert await job.listed() == IDLE
+    assert (await job.command("reset --yes")).json["done"]
+    await job.has_done(2, 3)
+
+    await mesh.stop("worker")
+    await job.store(4)
+    await job.command(f"rewind --yes --to {datetime.now(UTC).isoformat()}")
+    await mesh.restart("worker")
+    await job.has_done(4)
+
+
+@pytest.mark.parametrize("kind", EFFECTS)
+async def test_an_event_that_always_fails_can_be_skipped_alone(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    simulated_mesh.allow_failures("no price")
+    job = await Job.create(simulated_mesh, kind)
+    job.error = lambda number: KeyError("no price") if number == 2 else None
+    await job.start()
+    events = await job.store(1, 2, 3)
+    await job.has_done(1, 3)
+    assert await job.listed() == IDLE | {"lag": 1}
+    await job.command(f"skip --event {events[1].id}")
+    await job.has_done()
+    assert await job.listed() == IDLE | {"dead": 1}
+    too_late = await job.command(f"skip --event {events[0].id}", check=False)
+    assert too_late.code == 1 and "has finished the event" in too_late.json["refusal"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "line", "advice"),
+    [
+        ("queue+failover", "rewind --yes", "queue purge"),
+        ("queue+failover", "skip --event {}", "queue cancel"),
+        ("pipeline", "skip --event {}", "dead letter after its retries"),
+    ],
+)
+async def test_a_command_that_does_not_apply_says_what_to_do(
+    simulated_mesh: SimulatedMesh, kind: str, line: str, advice: str
+) -> None:
+    job = await Job.create(simulated_mesh, kind)
+    await job.start()
+    (event,) = await job.store(1)
+    assert advice in (await job.command(line.format(event.id), check=False)).err
+
+
+@pytest.mark.parametrize("kind", ["handler+failover", "sink+failover"])
+async def test_another_node_continues_after_a_kill_and_has_the_dead_letters(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    job = await with_rejected(simulated_mesh, kind, 2)
+    await job.start("standby")
+    await job.store(1, 2)
+    await job.has_done(1)
+    job.is_held = True
+    await job.store(3)
+    simulated_mesh.kill("worker")
+    job.is_held = False
+    await job.has_done(3)
+    job.error = lambda number: None
+    await job.command("redrive")
+    await job.has_done(2)
+    assert (await job.command("show")).json["consumers"][0]["node"] == "standby"
+
+
+async def test_consumers_with_one_name_on_several_disks_need_their_node(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    job = await Job.create(simulated_mesh, "handler")
+    await job.start()
+    await job.start("other")
+    await job.store(1)
+    await job.has_done(1, 1)
+    assert "--node with one of other, worker" in (await job.command("rewind --yes", check=False)).err
+    await job.command("rewind --yes --node other")
+    await job.has_done(1)
+
+
+@pytest.mark.mesh(
+    rules='[roles.all]\nreads = ["plant/line/*"]\n[roles.work]\npublishes = ["plant/line/*"]\nruns = ["job"]\n'
+    '[nodes]\nall = ["*"]\nwork = ["source", "worker"]'
+)
+@pytest.mark.parametrize("kind", ["handler", "pipeline+failover"])
+async def test_a_reader_of_the_route_sees_the_numbers_but_no_dead_letter_and_changes_nothing(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    mesh = simulated_mesh
+    job = Job(mesh, kind, await mesh.start("source"))
+    await job.start()
+    reader = await mesh.start("reader")
+    task = ("job", "main")
+    assert (await reader.query(CONSUMER_SHOW, ShowTasks([task]), node="worker")).tasks
+    for refused in (
+        reader.query(CONSUMER_SHOW, ShowTasks([task], letters=1), node="worker"),
+        reader.query(CONSUMER_LETTERS, ChangeLetters(*task, "1", "discard"), node="worker"),
+        reader.query(
+            CONSUMER_COMMAND,
+            SubmitCommand(ConsumerName("job", "" if job.failover else "worker"), "1", "reset"),
+        ),
+    ):
+        with pytest.raises(GrantDenied):
+            await refused
+
+
+@pytest.mark.parametrize("kind", PIPELINES)
+async def test_why_names_the_node_and_the_consumer_of_an_output(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    mesh = simulated_mesh
+    job = await Job.create(mesh, kind)
+    await job.start()
+    reader = await mesh.start("reader")
+    await job.store(1)
+    (result,) = await reader.history(RESULTS)
+    cause = await reader.why(result.id)
+    assert (cause.node, cause.task, cause.causes[0].route) == ("worker", "job/main", NUMBERS.text)
+    await mesh.stop("worker")
+    assert "in consumer job/main on worker" in (await mesh.command(f"why {result.id}", check=False)).out
