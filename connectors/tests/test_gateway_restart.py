@@ -75,6 +75,10 @@ class Offset(Actor):
             raise WiringError("the offset is not a number", item="offset")
         self._offset = int(text)
 
+    def start(self, tick: Tick[None]) -> None:
+        if self._offset == 13:
+            raise ConnectionError("unlucky")
+
     def run(self, tick: Tick[None]) -> None:
         tick.emit(self.out, tick[self.in_] + self._offset)
         tick.done()
@@ -140,7 +144,7 @@ def plant(simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.Mon
         return metadata.EntryPoints([point]) if group == "meshfold.sources" else installed(group=group)
 
     monkeypatch.setattr(metadata, "entry_points", entry_points)
-    simulated_mesh.allow_failures("is not applied")
+    simulated_mesh.allow_failures("is not applied|line cannot continue|an actor cannot start")
     return Plant(simulated_mesh, tmp_path)
 
 
@@ -183,6 +187,7 @@ async def test_after_each_kind_of_refusal_the_last_accepted_version_starts(
         ("line.toml", 'name = "line"', 'name = "lime"', 'from "line" to "lime"'),
         ("level.txt", "2", "two", "Meter cannot be made"),
         ("offset.txt", "0", "zero", "the offset is not a number"),
+        ("offset.txt", "0", "13", "an actor cannot start"),
     ):
         plant.edit(old, new, name)
         await simulated_mesh.until(lambda why=why: why in plant.problems())  # type: ignore[misc] # a default

@@ -155,9 +155,13 @@ def write(file: Path, edits: dict[str, Edit], edited: Sequence[str]) -> None:
     )
 
 
+def actors_graph(node: Node) -> Graph:
+    return node._running().failover.graph("all/main")
+
+
 def gauges(node: Node) -> set[tuple[str, str, int]]:
     """Return what the actors hold, such as keys and waiting events."""
-    stages = [(info.name, stage) for info in node.graph.operators() for stage in info.stages]
+    stages = [(info.name, stage) for info in actors_graph(node).operators() for stage in info.stages]
     return {(name, gauge, count) for name, stage in stages for gauge, count in stage.gauges.items() if count}
 
 
@@ -177,7 +181,9 @@ async def until_it_runs(gateway: Gateway, nodes: list[Node], file: Path) -> None
         return saved is not None and saved.data == file.read_bytes() and gateway.refusal is None
 
     await until(runs)
-    assert {actor.name: actor.member.spec.config for actor in installed_actors(nodes[-1].graph)} == wanted
+    assert {
+        actor.name: actor.member.spec.config for actor in installed_actors(actors_graph(nodes[-1]))
+    } == wanted
     await until(lambda: not nodes[-1].graph.problems.open())
 
 

@@ -159,6 +159,34 @@ async def test_nothing_is_acknowledged_while_the_disk_fails(
         await until(lambda: log.acknowledged)
 
 
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_readings_that_wait_for_a_stream_are_stored_once_and_hold_up_no_other_route(
+    simulated_mesh: SimulatedMesh, is_killed: bool
+) -> None:
+    log = Log(*(Reading(float(number)) for number in range(10)))
+    hub, node = await simulated_mesh.start("panel", "gateway")
+    stored = collect(hub, NUMBERS)
+    counts = collect(hub, COUNTS)
+    stream = node.graph.stream(NUMBERS, capacity=4, overflow="block")
+    source = node.source("log", log, into=NUMBERS)
+    await simulated_mesh.until(lambda: source.counters["published"] == 4)
+    await node.publish(COUNTS, 1)
+    await simulated_mesh.until(lambda: counts)
+    assert (stored, log.acknowledged) == ([], 0)
+    if is_killed:
+        simulated_mesh.kill(node)
+        node = await simulated_mesh.restart("gateway")
+    else:
+        await source.close()
+    node.source("log", log, into=NUMBERS)
+    await simulated_mesh.advance(1)
+    if not is_killed:
+        stream.close()
+    log.readings.append(Reading(10.0))
+    await simulated_mesh.until(lambda: stored and stored[-1].value == 10.0)
+    assert [event.value for event in stored] == list(range(11))
+
+
 async def test_what_cannot_be_used_is_refused_and_closes_no_window(mesh: LocalMesh) -> None:
     bad = [
         Reading(1.0, time=datetime(2099, 1, 1, tzinfo=UTC), raw=b"from 2099"),

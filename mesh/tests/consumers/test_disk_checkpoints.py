@@ -6,9 +6,14 @@ import asyncio
 import itertools
 import random
 import shutil
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import meshfold as mf
+import pytest
+from meshfold.mesh.store.local_store import LocalStore
+from meshfold.mesh.store.row_log import Row
 from meshfold.testing import SimulatedMesh
 
 NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
@@ -66,11 +71,35 @@ async def test_no_output_leaves_while_the_disk_is_full(simulated_mesh: Simulated
     await feed.publish(NUMBERS, 100)
     await simulated_mesh.advance(10)
     assert sums == []
-    assert "its checkpoint is not saved" in str((await simulated_mesh.status()).problems)
+    assert "no checkpoint is saved" in str((await simulated_mesh.status()).problems)
     full.end()
     await feed.publish(NUMBERS, 20)
     await simulated_mesh.until(lambda: len(sums) >= 2)
     assert sums == [100, 120]
+
+
+async def test_consumers_share_their_transactions(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transactions: list[int] = []
+    write = LocalStore.write
+
+    def counting_write(store: LocalStore, rows: Sequence[Row], notes: Mapping[str, bytes]) -> Any:
+        if count := sum(row.route.startswith("checkpoint of") for row in rows):
+            transactions.append(count)
+        return write(store, rows, notes)
+
+    worker = await simulated_mesh.start("worker")
+    numbers = mf.route("worker/own/numbers", int, keep="1d")
+    consumers = [
+        worker.pipe(numbers).into(mf.route(f"worker/own/copy{place}", int, keep="1d")) for place in range(20)
+    ]
+    await worker.publish(numbers, 1)
+    await simulated_mesh.advance(5)
+    monkeypatch.setattr(LocalStore, "write", counting_write)
+    await worker.publish(numbers, 2)
+    await simulated_mesh.until(lambda: all(consumer.counters["published"] == 2 for consumer in consumers))
+    assert sum(transactions) >= 20 and len(transactions) <= 6
 
 
 async def test_the_state_is_encrypted(simulated_mesh: SimulatedMesh) -> None:

@@ -9,7 +9,6 @@ import pytest
 from meshfold.core import Graph, Route, Schema, SchemaMismatch, WriteBinding, route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
 from owning import let_all_own
 
 Order: Any = make_dataclass("Order", [("amount", int)])
@@ -297,9 +296,7 @@ def run_in_partitions(node: Node, schema: Schema[Any]) -> Any:
 
 
 def run_in_the_node(node: Node, schema: Schema[Any]) -> Any:
-    windows(schema)(node.graph)
-    parts_of(node).share_in_cut(SEEN)
-    return parts_of(node).read_in_cut(orders(schema), "last")
+    return node.pipeline("last")(windows(schema))
 
 
 RUNNERS = [run_as_singleton, run_in_partitions, run_in_the_node]

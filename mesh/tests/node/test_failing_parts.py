@@ -17,7 +17,6 @@ from meshfold.mesh import Bridge, Consumer, Node
 from meshfold.mesh.node.cancel_scope import CancelScope
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.store.options import ReadOptions
 from node_parts import parts_of
 from waiting import POLL_S, WAIT_S, until
 from working import LEASE_S, worker
@@ -208,8 +207,7 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
             node.read(live),
             node.share(numbers("edge", "last").with_options(latest=True, keep_bytes=MIB)),
             node.share(numbers("edge", "all").with_options(keep="7d", keep_bytes=MIB)),
-            parts_of(node).read_in_cut(stored[0], "reader"),
-            *(parts_of(node).read(read, ReadOptions("at_least_once", "reader", None)) for read in stored[1:]),
+            *(node.read(read) for read in stored),
         ]
         parts: list[Bridge | Consumer] = [*bridges, *works]
         for part in parts:

@@ -6,23 +6,25 @@ import os
 import random
 import subprocess
 import sys
+import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import takewhile
 from typing import Any, cast
 
 import pytest
-from meshfold.core import Graph
+from meshfold.core import Event, Graph, Route, route
 from meshfold.core.actors import Actor, ByteStream, In, Network, Out, Tick, actor, template
 from meshfold.core.actors.spec import Crossing
-from meshfold.core.errors import GrantDenied, WiringError, WouldBlock
+from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.core.model.policy import FlowPolicy
-from meshfold.mesh import Node, NodePlacement
+from meshfold.mesh import Consumer, Node, NodePlacement
+from meshfold.mesh.consumers.pipelines import reader_window
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.store import window
 from node_parts import parts_of
 from random_networks import EVENTS, build, certain, reference, shapes_of
 from sample_actors import unexplained
@@ -37,7 +39,6 @@ SEEDS = int(os.environ.get("PLACED_SEEDS", "40"))
 #: Opening bridges costs more than running a network. So a series of seeds has one placement of its actors, and keeps its bridges.
 SERIES = min(SEEDS // 8, 100)
 SERIES_IN_A_MESH = 8
-CONTRACTS = pytest.mark.parametrize("contract", ["effectively_once", "at_most_once"])
 Nodes = tuple[Node, Node]
 
 
@@ -63,22 +64,18 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 
 
 class Placed:
-    """The same subgraph in a network on each node."""
+    """The same subgraph in a live network on each node."""
 
     def __init__(
         self,
         nodes: Nodes,
         name: str,
         inner: Network,
-        contract: Any = "effectively_once",
-        capacity: int = 4096,
         kind: type[NodePlacement] = NodePlacement,
     ) -> None:
         self.name = name
         self.nodes = nodes
-        self.placements = [
-            kind(node, contract=contract, capacity=capacity, keep_bytes=32 << 20) for node in nodes
-        ]
+        self.placements = [kind(node) for node in nodes]
         self.nets = [
             Network(node.graph, "edge", placement=one)
             for node, one in zip(nodes, self.placements, strict=True)
@@ -126,6 +123,67 @@ class Placed:
     def close(self) -> None:
         for net in self.nets:
             net.close()
+
+
+class Saved:
+    """The same subgraph in a consumer on each node. `results` has the values of each output that the consumers have seen."""
+
+    def __init__(self, nodes: Nodes, name: str, inner: Network, capacity: int | None = None) -> None:
+        self.name = name
+        self.nodes = nodes
+        self.inner = inner
+        self.capacity = capacity
+        self.nets: dict[int, Network] = {}
+        self.consumers: dict[int, Consumer] = {}
+        self.results = defaultdict[str, list[Any]](list)
+        #: further connections, from a route to an input, or from an output to a route
+        self.links: list[tuple[Route[Any] | str, Route[Any] | str]] = []
+
+    def link(self, port: str, kind: Any, *, is_input: bool) -> Route[Any]:
+        linked = route("edge", self.name, port.replace(".", "-"), schema=kind, keep="1d")
+        self.links.append((linked, port) if is_input else (port, linked))
+        return linked
+
+    def stored(self, port: str, kind: Any) -> list[Any]:
+        """Return a list that gets what an output has stored."""
+        values = list[Any]()
+        linked = self.link(port, kind, is_input=False)
+        self.nodes[1].graph.observe(linked, lambda event: values.append(event.value))
+        self.nodes[1].read(linked)
+        return values
+
+    def start(self, *places: int) -> None:
+        for place in places or (0, 1):
+            consumer = self.consumers[place] = self.nodes[place].pipeline(self.name)(
+                partial(self._install, place)
+            )
+            consumer.ready(WAIT_S).result()
+
+    def _install(self, place: int, graph: Graph) -> None:
+        node = self.nodes[place]
+        placement = NodePlacement(node, capacity=self.capacity, keep_bytes=32 << 20)
+        net = self.nets[place] = Network(graph, "edge", placement=placement)
+        net.add(self.name, self.inner)
+        for info in self.inner.actors():
+            for port in (
+                f"{info.name}.{own}" for own in (*info.inputs, *info.outputs) if info.on == node.name
+            ):
+                own = net.route(f"{self.name}.{port}")
+                if port.partition(".")[2] in info.outputs:
+                    graph.observe(own, partial(self._note, port), replay_latest=False)
+                for source, sink in self.links:
+                    if isinstance(sink, Route) and source == port:
+                        graph.connect(own, sink)
+                    elif isinstance(source, Route) and sink == port:
+                        graph.connect(source, own)
+        net.start()
+
+    def _note(self, port: str, event: Event[Any]) -> None:
+        self.results[port].append(event.value)
+
+    def close(self, *places: int) -> None:
+        for place in places or list(self.consumers):
+            self.consumers.pop(place).close().result()
 
 
 def eventually(condition: Callable[[], object], what: object = "") -> None:
@@ -183,19 +241,41 @@ def test_each_node_runs_its_part_and_lineage_crosses(nodes: Nodes, flow: FlowPol
     assert [one.bridges for one in placed.placements] == [[], []]
 
 
+@pytest.mark.parametrize("flow", [None, FlowPolicy(overflow="drop_oldest")], ids=["lossless", "lossy"])
+@pytest.mark.covers("R44", "R45")
+def test_lineage_crosses_between_consumers(nodes: Nodes, flow: FlowPolicy | None) -> None:
+    with closing(Saved(nodes, "causes-lossy" if flow else "causes", chain(flow=flow))) as saved:
+        numbers = saved.link("a.in", int, is_input=True)
+        saved.start()
+
+        def has_arrived() -> bool:
+            nodes[0].publish(numbers, 7).result()
+            return bool(saved.results["b.out"])
+
+        eventually(has_arrived)
+        net = saved.nets[1]
+        last = net.graph.latest(net.route(f"{saved.name}.b.out"))
+        assert last is not None
+        cause = nodes[1].why(last.id).result()
+        while cause.causes:
+            (cause,) = cause.causes
+        assert (cause.node, cause.route) == ("edge", numbers.text)
+
+
 @pytest.mark.covers("R45")
-def test_a_reader_that_comes_late_stops_or_is_replaced_misses_and_repeats_nothing(nodes: Nodes) -> None:
-    with closing(Placed(nodes, "late", chain())) as placed:
-        outputs = placed.results("b.out")
-        (writer, reader) = placed.nets
-        writer.start()
+def test_a_reader_that_comes_late_stops_or_is_edited_misses_and_repeats_nothing(nodes: Nodes) -> None:
+    with closing(Saved(nodes, "late", chain())) as saved:
+        numbers = saved.link("a.in", int, is_input=True)
+        outputs = saved.stored("b.out", tuple[int, int])
+        saved.start(0)
+        nodes[0].share(numbers)
         for turn in range(4):
-            placed.publish("a.in", *range(turn * 200, turn * 200 + 200))
-            reader.start()
+            nodes[0].graph.publish_many(numbers, range(turn * 200, turn * 200 + 200))
+            saved.start(1)
             eventually(lambda: len(outputs) > turn * 200)  # noqa: B023 - it is called at once
-            reader.replace("late", chain())
-            reader.close(drain=turn % 2 == 0)
-        reader.start()
+            saved.close(1)
+            saved.inner.add(f"new{turn}", template("pass"), on="desk", types={"in": int})
+        saved.start(1)
         eventually(lambda: len(outputs) >= 800)
         assert outputs == [(number, number) for number in range(800)]
 
@@ -216,36 +296,68 @@ def test_two_stored_inputs_that_wait_for_each_other_do_not_stall(nodes: Nodes) -
     inner.add("d", template("pass"), on="edge")
     inner.connect("c.out", "b.other")
     inner.connect("b.out", "d.in")
-    with closing(Placed(nodes, "pair", inner)) as placed:
-        found = placed.results("d.out")
-        placed.publish("a.in", *range(50))
-        placed.start()
+    for number in range(50):
+        inner.publish("a.in", number)
+    with closing(Saved(nodes, "pair", inner)) as saved:
+        others = saved.link("c.in", int, is_input=True)
+        found = saved.results["d.out"]
+        saved.start()
         for number in range(4):
-            placed.publish("c.in", 100)
+            nodes[0].publish(others, 100).result()
             eventually(lambda: len(found) > number)  # noqa: B023 - it is called at once
-            placed.nets[1].close()
-            placed.nets[1].start()
+            saved.close(1)
+            saved.start(1)
         assert found == [100, 101, 102, 103]
+
+
+def counting(count: int, **options: Any) -> Network:
+    """Return a chain with so many initial events."""
+    inner = chain(**options)
+    for number in range(count):
+        inner.publish("a.in", number)
+    return inner
 
 
 @pytest.mark.covers("R15")
 def test_a_slow_or_absent_reader_holds_up_a_sender_on_another_node(nodes: Nodes) -> None:
-    with closing(Placed(nodes, "slow", chain(), capacity=8)) as placed:
-        writer, reader = placed.nets
-        sent = placed.results("a.out")
-        outputs = placed.results("b.out")
-        placed.publish("a.in", *range(100))
-        writer.start()
-        with reader.graph.stream(reader.route("slow.b.in"), capacity=5, overflow="block"):
-            for ahead in (8, 13):
-                eventually(lambda: len(sent) == ahead, sent)  # noqa: B023 - it is called at once
-                with pytest.raises(WouldBlock):
-                    writer.graph.try_publish(writer.route("slow.a.in"), -1)
-                assert [
-                    (row.capacity, row.available) for row in writer.graph.flow.credit() if row.name == "desk"
-                ] == [(8, 0)]
-                reader.start()
-        eventually(lambda: outputs == [(number, number) for number in range(100)], outputs)
+    may_run = threading.Event()
+
+    class Slow(Count):
+        def run(self, tick: Tick[Count.State]) -> None:
+            may_run.wait(WAIT_S)
+            super().run(tick)
+
+    def is_held_at(least: int, most: int) -> bool:
+        rows = [row for row in saved.nets[0].graph.flow.credit() if row.name == "desk"]
+        assert len(saved.results["a.out"]) <= most
+        return len(saved.results["a.out"]) >= least and [(row.capacity, row.available) for row in rows] == [
+            (8, 0)
+        ]
+
+    with closing(Saved(nodes, "slow", counting(100, second=Slow), capacity=8)) as saved:
+        saved.start(0)
+        eventually(lambda: "waits until desk reads it" in str(nodes[0].report().result().problems))
+        assert is_held_at(8, 8)
+        saved.start(1)
+        # The input of the reader has four events, and one more may be in its tick.
+        eventually(lambda: is_held_at(12, 14))
+        may_run.set()
+        eventually(lambda: saved.results["b.out"] == [(number, number) for number in range(100)])
+
+
+@pytest.mark.covers("R15")
+def test_two_nodes_that_wait_for_each_other_do_not_stall(nodes: Nodes) -> None:
+    inner = chain(second=template("pass"))
+    inner.add("c", template("pass"), on="edge", types={"in": int})
+    inner.connect("b.out", "c.in")
+    with closing(Saved(nodes, "cycle", inner, capacity=8)) as saved:
+        numbers = saved.link("a.in", int, is_input=True)
+        nodes[0].share(numbers)
+        # In the order of the store, all of these come before the first event that returns.
+        nodes[0].graph.publish_many(numbers, range(60))
+        nodes[0].share(numbers).reached("durable").result()
+        saved.start()
+        eventually(lambda: saved.results["c.out"] == list(range(60)), saved.results)
 
 
 @pytest.mark.covers("R15")
@@ -258,44 +370,48 @@ def test_a_sender_does_not_wait_for_a_position_that_cannot_come(
     responder = parts_of(nodes[1]).responder
     served = responder._served["durable_position"]
     monkeypatch.setitem(responder._served, "durable_position", served._replace(handler=nothing_to_read))
-    monkeypatch.setattr(window, "PROBE_S", 0.0)
-    with closing(Placed(nodes, "expired", chain(), capacity=2)) as placed:
-        sent = placed.results("a.out")
-        placed.publish("a.in", *range(4))
-        placed.nets[0].start()
-        eventually(lambda: len(sent) == 4)
+    monkeypatch.setattr(reader_window, "PROBE_S", 0.0)
+    with closing(Saved(nodes, "expired", counting(4), capacity=2)) as saved:
+        saved.start(0)
+        eventually(lambda: len(saved.results["a.out"]) == 4)
 
 
 @pytest.mark.covers("R15")
 def test_a_durable_connection_between_nodes_does_not_wait_for_its_reader(nodes: Nodes) -> None:
-    with closing(Placed(nodes, "kept", chain(durable=True), capacity=1)) as placed:
-        found = placed.results("b.out")
-        placed.nets[0].start()
-        placed.publish("a.in", *range(100))
-        placed.nets[1].start()
-        eventually(lambda: found == [(number, number) for number in range(100)], found)
+    with closing(Saved(nodes, "kept", counting(100, durable=True), capacity=1)) as saved:
+        saved.start(0)
+        eventually(lambda: len(saved.results["a.out"]) == 100)
+        saved.start(1)
+        eventually(lambda: saved.results["b.out"] == [(number, number) for number in range(100)])
 
 
 @pytest.mark.covers("R3")
 def test_a_placed_network_continues_its_initial_events_where_it_stopped(nodes: Nodes) -> None:
-    inner = chain()
-    for number in range(20):
-        inner.publish("a.in", number)
-    for life in range(4):
-        with closing(Placed(nodes, "initial", inner, capacity=8)) as placed:
-            writer = placed.nets[0]
-            writer.start()
-            assert writer.graph.flow.published(writer.route("initial.a.out")) == min(8 * life + 8, 20)
-    with closing(Placed(nodes, "initial", inner)) as placed:
-        found = placed.results("b.out")
-        placed.start()
-        placed.publish("a.in", 20)
-        eventually(lambda: found == [(number, number) for number in range(21)], found)
+    with closing(Saved(nodes, "initial", counting(20), capacity=8)) as saved:
+        for sent in (8, 16, 20):
+            saved.start(0)
+            eventually(lambda: saved.results["a.out"] == list(range(sent)))  # noqa: B023 - it is called at once
+            saved.close(0)
+        saved.start()
+        eventually(lambda: saved.results["b.out"] == [(number, number) for number in range(20)])
+
+
+@pytest.mark.covers("R45")
+def test_options_that_cannot_work_are_refused(nodes: Nodes) -> None:
+    def install(graph: Graph, **options: Any) -> None:
+        net = Network(graph, "edge", placement=NodePlacement(nodes[0], **options))
+        net.add("refused", chain())
+        net.start()
+
+    with pytest.raises(WiringError, match="cannot move to another"):
+        nodes[0].pipeline("refused", failover=True)(install)
+    with pytest.raises(WiringError, match="is live"):
+        install(nodes[0].graph, keep="1d")
 
 
 @pytest.mark.covers("R18")
 def test_a_live_connection_does_not_begin_with_an_earlier_event(nodes: Nodes) -> None:
-    with closing(Placed(nodes, "live", chain(), "at_most_once")) as placed:
+    with closing(Placed(nodes, "live", chain())) as placed:
         found = placed.results("b.out")
         placed.nets[0].start()
         placed.publish("a.in", 1)
@@ -323,20 +439,18 @@ def test_a_node_with_another_schema_keeps_the_events_as_dead_letters(nodes: Node
         return in_
 
     with (
-        closing(Placed(nodes, "old", chain())) as old,
-        closing(Placed(nodes, "old", chain(second=text))) as new,
+        closing(Saved(nodes, "old", counting(1))) as old,
+        closing(Saved(nodes, "old", chain(second=text))) as new,
     ):
-        found = new.results("b.out")
-        old.nets[0].start()
-        new.nets[1].start()
-        old.publish("a.in", 1)
-        eventually(lambda: "has dead letters" in str(nodes[1].report().result().problems))
-        assert found == []
+        old.start(0)
+        new.start(1)
+        eventually(lambda: [task.gauges["dead_letters"] for task in nodes[1].report().result().work] == [1])
+        assert new.results["b.out"] == []
 
 
-@CONTRACTS
+@pytest.mark.parametrize("is_live", [False, True])
 @pytest.mark.covers("R40", "R41")
-def test_a_byte_stream_crosses_and_its_writer_hears_that_the_reader_left(nodes: Nodes, contract: str) -> None:
+def test_a_byte_stream_crosses_and_its_writer_hears_that_the_reader_left(nodes: Nodes, is_live: bool) -> None:
     data = random.Random(1).randbytes(1_000_000)
 
     class Write(Actor):
@@ -358,14 +472,23 @@ def test_a_byte_stream_crosses_and_its_writer_hears_that_the_reader_left(nodes: 
     def read(in_: ByteStream) -> bool:
         return b"".join(takewhile(b"more".__ne__, in_)) == data
 
-    with closing(Placed(nodes, contract, chain(Write, read), contract)) as placed:
-        found = placed.results("b.out")
-        placed.start()
-        placed.publish("a.endless", False, True)
-        assert "StreamClosed" in next(
-            one.error for one in placed.nets[0].events(WAIT_S) if one.kind == "failed"
-        )
+    def check(writer: Network, found: list[Any]) -> None:
+        assert "StreamClosed" in next(one.error for one in writer.events(WAIT_S) if one.kind == "failed")
         eventually(lambda: found == [True, True], found)
+
+    inner = chain(Write, read)
+    if is_live:
+        with closing(Placed(nodes, "bytes", inner)) as placed:
+            found = placed.results("b.out")
+            placed.start()
+            placed.publish("a.endless", False, True)
+            check(placed.nets[0], found)
+    else:
+        inner.publish("a.endless", False)
+        inner.publish("a.endless", True)
+        with closing(Saved(nodes, "stored-bytes", inner)) as saved:
+            saved.start(1, 0)
+            check(saved.nets[0], saved.results["b.out"])
 
 
 class Keeping(NodePlacement):
@@ -410,16 +533,31 @@ def check_seed(placed: Placed, homes: list[str], seed: int) -> None:
     placed.observers.close()
 
 
+def check_stored_seed(nodes: Nodes, homes: list[str], seed: int) -> None:
+    chance = random.Random(seed)
+    inner = Network(Graph(), "inner")
+    shapes = shapes_of(chance)
+    build(inner, shapes, chance, ["inline", "thread", "loop"], homes)
+    for number in range(EVENTS):
+        inner.publish("a0.in0", number)
+    with closing(Saved(nodes, f"seed{seed}", inner, 16 if seed % 2 else None)) as saved:
+        found = [saved.results[f"a{at}.out"] for at in range(len(shapes))]
+        saved.start(*{int(info.on == "desk") for info in inner.actors()})
+        eventually(lambda: certain(shapes, found) == reference(shapes), f"seed {seed}")
+
+
 def check_series(nodes: Nodes, series: int) -> None:
     chance = random.Random(series)
     homes = chance.sample(["edge", "desk"], 2) + chance.choices(["edge", "desk"], k=5)
-    # A stored series takes five times as long, so a long run has fewer of them.
-    stored = series % 4 != 0 if SERIES < 100 else series % 10 == 1
-    contract = "effectively_once" if stored else "at_most_once"
-    capacity = 16 if series % 20 == 1 else 4096
-    with closing(Placed(nodes, f"series{series}", chain(), contract, capacity, Keeping)) as placed:
+    seeds = range(series * SERIES, (series + 1) * SERIES)
+    # A stored series takes much longer, so a long run has fewer of them.
+    if series % 4 != 0 if SERIES < 100 else series % 10 == 1:
+        for seed in seeds:
+            check_stored_seed(nodes, homes, seed)
+        return
+    with closing(Placed(nodes, f"series{series}", chain(), Keeping)) as placed:
         try:
-            for seed in range(series * SERIES, (series + 1) * SERIES):
+            for seed in seeds:
                 check_seed(placed, homes, seed)
             assert nodes[0].audit_flow().result().unexplained == 0, f"series {series}"
         finally:

@@ -55,7 +55,7 @@ ASKED: list[tuple[Call[Any, Any], object]] = [
     (REFUSALS, NOTHING),
     (EXCEPTIONS, NOTHING),
     (EXPLAIN, AskExplain(PRESSURE.text)),
-    (DURABLE_POSITION, AskPosition(PRESSURE.address, bytes(8))),
+    (DURABLE_POSITION, AskPosition(PRESSURE.address, bytes(8), bytes(8))),
 ]
 
 

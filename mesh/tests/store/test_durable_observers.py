@@ -10,7 +10,7 @@ import pytest
 from meshfold.core import Event, Schema, route, value
 from meshfold.mesh import Bridge, Node
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.store import stalls
+from meshfold.mesh.store import graph_reader
 from node_parts import parts_of
 from storing import COUNTS, LATEST_COUNTS, eventually, store, values
 from waiting import WAIT_S
@@ -74,7 +74,7 @@ async def test_queues_with_default_options_get_all_of_a_backlog(mesh: LocalMesh,
 async def test_a_reader_waits_for_a_full_stream_and_says_so(
     mesh: LocalMesh, edge: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stalls, "STALLED_S", 0.2)
+    monkeypatch.setattr(graph_reader, "STALLED_S", 0.2)
     for first in (0, 10, 20):
         await stored(edge, range(first, first + 10))
     async with mesh.node("reader") as reader, asyncio.timeout(WAIT_S):

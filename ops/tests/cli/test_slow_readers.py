@@ -11,6 +11,7 @@ from meshfold.core import Schema, route, sum_
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.problem import ProblemKind
 from meshfold.mesh.store.entry_reader import EntryReader
+from meshfold.mesh.store.row_log import Row
 from meshfold.mesh.store.sealing_queue import SealingQueue
 from meshfold.mesh.store.sender import OutboxSender
 from node_parts import parts_of
@@ -27,8 +28,8 @@ def backdate_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     """Seal events as if they had waited in the outbox for 30 s."""
     seal = SealingQueue.seal
 
-    def seal_earlier(queue: SealingQueue, most: int, stamp: int, *, as_draft: bool) -> int:
-        return seal(queue, most, stamp - (30_000 << 16), as_draft=as_draft)
+    def seal_earlier(queue: SealingQueue, most: int, stamp: int, rows: list[Row], *, as_draft: bool) -> int:
+        return seal(queue, most, stamp - (30_000 << 16), rows, as_draft=as_draft)
 
     monkeypatch.setattr(SealingQueue, "seal", seal_earlier)
 

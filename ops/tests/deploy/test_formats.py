@@ -25,7 +25,6 @@ from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.rules import Rules
 from meshfold.mesh.store.local_store import LocalStore
-from meshfold.mesh.store.operator_states import OperatorStates
 from meshfold.mesh.store.row_log import Row
 from meshfold.ops.cli.app import command_tree
 from meshfold.ops.packs import Packs, build_pack
@@ -90,11 +89,6 @@ def local_store(folder: Path) -> list[Callable[[], object]]:
     return [lambda: asyncio.run(use())]
 
 
-def operator_states(folder: Path) -> list[Callable[[], object]]:
-    data = OperatorStates(Graph()).dump()
-    return [lambda: OperatorStates(Graph()).load(data)]
-
-
 def history(folder: Path) -> list[Callable[[], object]]:
     History(COUNTS, []).save(folder / "counts.arrow")
     return [lambda: History.load(folder / "counts.arrow", COUNTS)]
@@ -157,7 +151,6 @@ WRITERS: dict[Format, Writer] = {
     Format.STATE_FOLDER: new_mesh,
     Format.AUTHORITY_FOLDER: new_mesh,
     Format.LOCAL_STORE: local_store,
-    Format.OPERATOR_STATES: operator_states,
     Format.LINK_FOLDER: link_folder,
     Format.LINK_JOURNAL: link_journal,
     Format.BACKUP: backup,

@@ -38,7 +38,6 @@ class Format(Enum):
     CONTROL_LOG = ("control log", 1)
     #: outboxes with their row log, positions of readers, and local copies of journals
     LOCAL_STORE = ("local store", 1)
-    OPERATOR_STATES = ("saved state of operators", 1)
     LINK_FOLDER = ("folder of a link", 1)
     LINK_JOURNAL = ("journal of a link", 1)
     BACKUP = ("backup", 2)

@@ -123,6 +123,11 @@ class SinkEntry(_Entry, frozen=True, kw_only=True):
     timeout: str | float | None = None
 
 
+class _ConsumerEntry(_Entry, frozen=True):
+    retry: int | dict[str, Any] | None = None
+    since: str | None = None
+
+
 class GatewayDocument(msgspec.Struct, frozen=True):
     """What a file says. Its connections may name routes as well as ports."""
 
@@ -130,6 +135,9 @@ class GatewayDocument(msgspec.Struct, frozen=True):
     routes: dict[str, RouteEntry]
     sources: dict[str, SourceEntry]
     sinks: dict[str, SinkEntry]
+    #: the options of the consumer that runs the actors: a number of retries or the arguments of `Retry`, and where it begins
+    retry: int | dict[str, Any] | None
+    since: str | None
 
 
 def is_gateway(file: Path) -> bool:
@@ -158,4 +166,6 @@ def read_document(data: bytes, file: Path) -> GatewayDocument:
     routes = entries("routes", RouteEntry)
     sources = entries("sources", SourceEntry)
     sinks = entries("sinks", SinkEntry)
-    return GatewayDocument(network_of(document, name), routes, sources, sinks)
+    options = {key: document.pop(key) for key in _ConsumerEntry.__struct_fields__ if key in document}
+    consumer = convert(options, _ConsumerEntry, name)
+    return GatewayDocument(network_of(document, name), routes, sources, sinks, consumer.retry, consumer.since)

@@ -7,7 +7,7 @@ from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeAlias, cast
 
 import msgspec
 from meshfold.connectors.catalog import Kind, extra_of, find_class
@@ -20,14 +20,17 @@ from meshfold.core.actors import Effects, Network
 from meshfold.core.actors.files.loader import Loader, PackSource
 from meshfold.core.actors.files.syntax import located
 from meshfold.core.actors.names import unknown
-from meshfold.core.actors.spec import ConnectionSpec, NetworkSpec, Placement
+from meshfold.core.actors.spec import ConnectionSpec, NetworkSpec
 from meshfold.core.errors import EffectDenied, MeshfoldError, WiringError
 from meshfold.core.model.route import path_parts, require_same_schema
 from meshfold.mesh.connecting.options import SinkOptions, SourceOptions, election_of
 from meshfold.mesh.connecting.side_routes import quality_route, refused_route
+from meshfold.mesh.member.work_names import default_name
 from msgspec import structs
 
 __all__ = ("Plan", "Planned", "Surroundings")
+
+_Since: TypeAlias = Literal["first", "last"] | datetime | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +93,13 @@ class Plan:
         for name, entry in document.routes.items():
             with self._at(f"routes.{name:.100}"):
                 self._add_route(name, entry.route())
+        #: the policy of the actors that have none
+        self.retry: Retry | None = None
+        with self._at("retry"):
+            self.retry = None if document.retry is None else _retry_of(document.retry)
+        self.since: _Since = None
+        with self._at("since"):
+            self.since = _since_of(document.since)
         if self.errors:
             self.network = document.network
             return
@@ -99,7 +109,9 @@ class Plan:
                     self._add_connector(name, own)
         self.network = self._without_routes(document.network)
         with Graph() as graph:
-            self.declare(graph, None, self.errors)
+            self.declare(graph, self.errors)
+        with self._at("connections"):
+            self._check_consumer()
 
     @contextlib.contextmanager
     def _at(self, where: str) -> Generator[None]:
@@ -150,10 +162,10 @@ class Plan:
                 *path_parts([address]), schema=route.schema, acknowledged=True
             )
             self._require_free(options["setpoints"], address)
+        if "since" in options:
+            options["since"] = _since_of(options["since"])
         if "retry" in options:
             options["retry"] = _retry_of(options["retry"])
-        if options.get("since", "first") not in ("first", "last"):
-            options["since"] = _time_of(options["since"])
         if kind == "source":
             checked = SourceOptions.of(name, connector, route, **options)
             checked.require_own_tags(self._sources)
@@ -205,8 +217,31 @@ class Plan:
                 )
         return structs.replace(network, actors=actors, connections=tuple(inner), exposed=exposed)
 
+    def _check_consumer(self) -> None:
+        if self.has_consumer and self.consumer_name in self.document.sinks:
+            raise WiringError(
+                f"the actors are the consumer {self.consumer_name}, and so is a sink",
+                fix="rename the sink",
+                item=self.consumer_name,
+            )
+        of_sources = {entry.into for entry in self.document.sources.values()}
+        for link in self.links:
+            if link.sink in of_sources and any(other.source == link.sink for other in self.links):
+                raise WiringError(
+                    f"a source and a connection both write {link.sink}, which actors read",
+                    fix="give each of them a route, and connect both routes to the actors",
+                    item=link.sink,
+                )
+
+    def install(self, graph: Graph) -> None:
+        """Install the actors and their connections with routes. It is the function of the consumer."""
+        net, pairs = self.declare(graph)
+        for source, sink in pairs:
+            graph.connect(source, sink)
+        net.start()
+
     def declare(
-        self, graph: Graph, placement: Placement | None, errors: list[MeshfoldError] | None = None
+        self, graph: Graph, errors: list[MeshfoldError] | None = None
     ) -> tuple[Network, list[tuple[Route[Any], Route[Any]]]]:
         """Return the actors, not started, and the two routes of each link.
 
@@ -214,7 +249,7 @@ class Plan:
         """
         surroundings = self._surroundings
         effects = self.actor_files.noting(surroundings.effects)
-        net = Network(graph, self.network.name, effects=effects, placement=placement)
+        net = Network(graph, self.network.name, effects=effects)
         loader = Loader(
             lambda name: Network(Graph(), name, effects=effects),
             surroundings.actors,
@@ -257,6 +292,21 @@ class Plan:
         names = {entry.into for entry in self.document.sources.values()} | {link.sink for link in self.links}
         return {name: route for name, route in self.routes.items() if name in names}
 
+    @property
+    def has_consumer(self) -> bool:
+        """Whether it has actors, or connections between routes."""
+        return bool(self.network.actors or self.links)
+
+    @property
+    def consumer_name(self) -> str:
+        """The name of their consumer: that of the network, if a consumer may have it."""
+        return default_name(self.network.name)
+
+    @property
+    def outputs(self) -> set[Route[Any]]:
+        """The routes that this consumer publishes on."""
+        return {self.routes[link.sink] for link in self.links if link.sink in self.routes}
+
     def _beside_sources(self) -> list[Route[Any]]:
         routes = [planned.route for planned in self.connectors.values() if planned.kind == "source"]
         return [beside(route) for route in routes for beside in (quality_route, refused_route)]
@@ -294,12 +344,14 @@ class Plan:
         return {key: sorted(set(texts)) for key, texts in rules.items() if texts}
 
 
-def _time_of(since: str) -> datetime:
-    try:
-        return datetime.fromisoformat(since)
-    except ValueError:
-        fix = 'write "first", "last", or a time such as "2030-01-01T08:00Z"'
-        raise WiringError(f"since = {since!r:.100} is not valid", fix=fix, item="since") from None
+def _since_of(since: str | None) -> _Since:
+    if since in (None, "first", "last"):
+        return cast("_Since", since)
+    with contextlib.suppress(ValueError):
+        if (time := datetime.fromisoformat(since or "")).tzinfo is not None:
+            return time
+    fix = 'write "first", "last", or a time such as "2030-01-01T08:00Z"'
+    raise WiringError(f"since = {since!r:.100} is not valid", fix=fix, item="since")
 
 
 def _retry_of(given: int | dict[str, Any]) -> Retry:

@@ -1,7 +1,7 @@
 """`Gateway`: runs a file on a node, and follows its changes.
 
-A change is checked as a whole before anything is touched. Connectors that have not changed stay connected. While the actors are
-exchanged, the sources and readers pause, and the new actors get the states of the old ones. A graph keeps the schema of each route
+A change is checked as a whole before anything is touched. Connectors that have not changed stay connected. The actors are one
+consumer, so new ones continue from the last checkpoint of the old ones, while the sources go on. A graph keeps the schema of each route
 for good, so a change of one needs a new node, in the same process.
 
 Invariant: if a version cannot run, the one before it runs on, and that is a problem until the file changes again. That holds across
@@ -13,16 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from meshfold.connectors.gateway.named_files import digest_of
 from meshfold.connectors.gateway.plan import Plan, Planned, Surroundings
 from meshfold.connectors.gateway.saved_version import SavedVersion, Version
-from meshfold.core import FlowPolicy, Graph
 from meshfold.core.actors.files.syntax import read_file
-from meshfold.core.actors.spec import Crossing, Note
 from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError, SchemaMismatch, TransportTimeout, WiringError
 from meshfold.core.logs import get_logger
@@ -35,45 +32,10 @@ __all__ = ("Gateway",)
 LOOK_S: Final = 0.5
 #: Seconds that a start waits for the voters to accept the schemas of its routes.
 READY_S: Final = 10.0
-#: The name under which the position in a route of another node is saved.
-READER: Final = "gateway"
-_WAITING: Final = FlowPolicy("propagate", overflow="block")
+#: Seconds in which the actors have to be restored and started.
+RESTORE_S: Final = 60.0
 
 _log = get_logger("meshfold.gateway")
-
-
-class _SavedOnNode:
-    """Runs all actors here, and saves their states in the cuts of the node. Implements `Placement`."""
-
-    def __init__(self, node: Node, network: str) -> None:
-        self._host = node.network_host
-        self._network = network
-        self._is_attached = False
-
-    def runs_here(self, on: str | None) -> bool:
-        return True
-
-    def check(self, graph: Graph, network: str, crossings: Sequence[Crossing], stored: bool) -> None:
-        """There is nothing to refuse."""
-
-    def prepare(self, crossings: Sequence[Crossing]) -> None:
-        """The gateway shares its routes itself."""
-
-    def open(self) -> None:
-        """The gateway reads its routes itself."""
-
-    def restore(self, note: Note) -> None:
-        if not self._is_attached:
-            self._wait(self._host.attach(self._network, note, restore=True))
-            self._is_attached = True
-
-    def save(self) -> None:
-        if self._is_attached:
-            self._is_attached = False
-            self._wait(self._host.detach(self._network))
-
-    def _wait(self, work: Coroutine[Any, Any, None]) -> None:
-        asyncio.run_coroutine_threadsafe(work, self._host.loop).result()
 
 
 class _Installation:
@@ -81,7 +43,7 @@ class _Installation:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._actors = contextlib.AsyncExitStack()
+        self._actors: Consumer | None = None
         self._connectors: dict[str, tuple[Planned, Bridge | Consumer]] = {}
 
     async def start(self, plan: Plan) -> None:
@@ -101,27 +63,28 @@ class _Installation:
 
     async def share(self, plan: Plan) -> None:
         """Share the routes that the plan publishes on. Raises if the node may not, or the voters refuse a schema."""
-        shares = [self._node.network_host.share_in_cut(route, _WAITING) for route in plan.written.values()]
+        shares = [self._node.share(route) for route in plan.written.values()]
         with contextlib.suppress(TransportTimeout):
             await all_of(share.ready(READY_S) for share in shares)
 
     async def start_actors(self, plan: Plan) -> None:
-        """Start the actors with their saved states, and then their readers; all of that or nothing."""
-        node = self._node
-        net, pairs = plan.declare(node.graph, _SavedOnNode(node, plan.network.name))
-        async with contextlib.AsyncExitStack() as started:
-            for source, sink in pairs:
-                started.enter_context(node.graph.connect(source, sink))
-            await asyncio.to_thread(net.start)
-            started.push_async_callback(asyncio.to_thread, net.close)
-            for route in plan.read:
-                reader = node.read(route) if route.latest else node.network_host.read_in_cut(route, READER)
-                started.push_async_callback(_close, reader)
-            self._actors = started.pop_all()
+        """Start the consumer with the actors, from its last checkpoint. After an error, that checkpoint is as it was."""
+        if not plan.has_consumer:
+            return
+        declare = self._node.pipeline(plan.consumer_name, retry=plan.retry, since=plan.since)
+        self._actors = await asyncio.to_thread(declare, plan.install)
+        try:
+            await self._actors.ready(RESTORE_S)
+        except MeshfoldError:
+            await self.stop_actors()
+            raise
 
     async def stop_actors(self) -> None:
-        """Stop them. Their states stay in the node's cuts."""
-        await self._actors.aclose()
+        """Stop them, after a last checkpoint. The events of the sources wait on the disk."""
+        actors = self._actors
+        self._actors = None
+        if actors is not None:
+            await actors.close()
 
     async def stop_connectors(self, staying: dict[str, Planned]) -> None:
         """Close the connectors, except those that are the same in `staying`."""
@@ -164,21 +127,16 @@ class _Installation:
             after.actor_files = before.actor_files
 
     async def _exchange_actors(self, before: Plan, after: Plan) -> None:
-        async with self._node.network_host.pausing_sources():
-            await self.stop_actors()
-            try:
-                await self.start_actors(after)
-            except MeshfoldError:
-                await self.start_actors(before)
-                raise
-
-
-async def _close(bridge: Bridge) -> None:
-    await bridge.close()
+        await self.stop_actors()
+        try:
+            await self.start_actors(after)
+        except MeshfoldError:
+            await self.start_actors(before)
+            raise
 
 
 def _actors_of(plan: Plan) -> object:
-    return plan.network, plan.links, plan.routes, plan.read
+    return plan.network, plan.links, plan.routes, plan.retry, plan.since
 
 
 class Gateway:
@@ -263,7 +221,7 @@ class Gateway:
 
         :raises MeshfoldError: if the file cannot start, and no version that the gateway has accepted before can
         """
-        await asyncio.to_thread(self.choose_version, node.network_host.folder)
+        await asyncio.to_thread(self.choose_version, node.folder)
         installation = _Installation(node)
         try:
             has_started = await self._start(installation)
@@ -392,7 +350,8 @@ def _renamed(before: Plan, after: Plan) -> WiringError:
 
 
 def _changes_a_route(before: Plan, after: Plan) -> bool:
-    """Whether a route is declared in another way, or is no longer published here."""
+    """Whether a route is declared in another way, or is no longer published here or by the actors. A new node sends its outboxes."""
     entries = {entry.address: entry for entry in before.document.routes.values()}
     is_changed = any(entries.get(entry.address, entry) != entry for entry in after.document.routes.values())
-    return is_changed or not set(before.written.values()) <= set(after.written.values())
+    is_kept = set(before.written.values()) <= set(after.written.values()) and before.outputs <= after.outputs
+    return is_changed or not is_kept

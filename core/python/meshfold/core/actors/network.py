@@ -416,8 +416,8 @@ class Network(Closing):
         """Publish a value on an input. While the network is stopped, the value is kept. Each input gets its values in order.
 
         Waits while the input is full, except in observers and in actors of this network, whose values are kept instead.
-        Values that are published before an actor first runs are its initial events. With a store, or on a node that saves
-        its actors, they are left out if the last run had the same ones for this input.
+        Values that are published before an actor first runs are its initial events. With a store, or in a
+        consumer, they are left out if the last run had the same ones for this input.
         Other values are on disk after `sync`.
 
         :param port: the actor and its input, such as `first.value`, or an exposed name

@@ -24,7 +24,6 @@ __all__ = (
     "InitialSpec",
     "NetworkSpec",
     "NetworkTemplate",
-    "Note",
     "Placement",
 )
 
@@ -119,8 +118,9 @@ class Crossing:
     """A route that is written on one node and read on another.
 
     :param leaves: whether it is written here
+    :param lossy: whether all connections from this route to other nodes may drop events
     :param durable: whether its events wait on disk, so that the sender does not wait for the reader
-    :param reader: the node that reads it
+    :param reader: the node that reads it, if the connection is not lossy
     """
 
     route: Route[Any]
@@ -128,18 +128,6 @@ class Crossing:
     lossy: bool
     durable: bool = False
     reader: str | None = None
-
-
-class Note(Protocol):
-    """State of a network that belongs to none of its actors."""
-
-    def save(self) -> bytes:
-        """Return it. Called between two turns."""
-        ...
-
-    def load(self, data: bytes) -> None:
-        """Continue with what `save` has returned."""
-        ...
 
 
 class Placement(Protocol):
@@ -158,17 +146,6 @@ class Placement(Protocol):
 
     def prepare(self, crossings: Sequence[Crossing]) -> None:
         """Begin to send on new crossings, and stop receiving on those that go. The old actors still run."""
-        ...
-
-    def save(self) -> None:
-        """Save the states of the actors, if the placement keeps them. Called when they have halted to stop."""
-        ...
-
-    def restore(self, note: Note) -> None:
-        """Give new actors the states that were saved. Called before their first tick.
-
-        :param note: is restored and saved together with them
-        """
         ...
 
     def open(self) -> None:

@@ -115,17 +115,6 @@ class Stream(Closing, Generic[T]):
     def wait(self, timeout: float | None) -> object:
         """Sleep until an item may be available, or the end."""
 
-    def _interrupted(self, error: BaseException) -> None:
-        """Note that an exception leaves the block, perhaps before the last item was finished."""
-
-    def __exit__(self, *exc_info: object) -> None:
-        if isinstance(exc_info[1], BaseException):
-            self._interrupted(exc_info[1])
-        self.close()
-
-    async def __aexit__(self, *exc_info: object) -> None:
-        self.__exit__(*exc_info)
-
     async def aclose(self) -> None:
         """Call `close`. For `contextlib.aclosing`."""
         self.close()

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from meshfold.core.model.failure_policy import Retry
     from meshfold.core.model.route import Route
 
-__all__ = ("ConsumerHooks", "FailedTick")
+__all__ = ("ConsumerHooks", "FailedTick", "RemotePort")
 
 
 class FailedTick(NamedTuple):
@@ -27,6 +27,16 @@ class FailedTick(NamedTuple):
     events: tuple[Event[Any], ...]
     reason: str
     attempts: int
+
+
+class RemotePort(NamedTuple):
+    """The route of a port that is connected to another node. It is an input or an output of the consumer."""
+
+    #: with the options of its storage
+    route: Route[Any]
+    is_output: bool
+    #: of an output: the node that it waits for, and how many events that node may lack
+    window: tuple[str, int] | None = None
 
 
 class ConsumerHooks:
@@ -45,6 +55,8 @@ class ConsumerHooks:
         #: the routes and the queues that byte streams need, by their edges
         self.stream_routes: set[Route[Any]] = set()
         self.stream_queues: set[int] = set()
+        #: added by the placements of the networks
+        self.remote_ports: list[RemotePort] = []
         #: the dead letters that the consumer has not taken yet. They are added between turns, or in one
         self.failed_ticks = deque[FailedTick]()
         #: the operators of the actors that wait to repeat a tick

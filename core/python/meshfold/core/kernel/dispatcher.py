@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Any
 from meshfold._native import refuse_coroutine, this_thread, work_for
 from meshfold.core.errors import WiringError
 from meshfold.core.kernel.columns import take_columns
-from meshfold.core.kernel.failures import failure_text, report_failure
+from meshfold.core.kernel.failures import report_failure
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase, Queue
-    from meshfold.core.kernel.queue_note import QueueNote
     from meshfold.core.model.route import Route
 
 __all__ = ("Dispatcher", "in_loop")
@@ -41,15 +40,15 @@ class Dispatcher:
         self._columns_of = columns_of
         # SimpleQueue.put is reentrant: it may be called from a finalizer during another `put`.
         self._signal: SimpleQueue[None] = SimpleQueue()
-        self._place: tuple[GraphBase, Queue, QueueNote] | None = None
+        self._place: tuple[GraphBase, Queue] | None = None
 
     def __call__(self) -> None:
         """Wake the thread: an event waits, or the queue was closed."""
         self._signal.put(None)
 
-    def start(self, graph: GraphBase, queue: Queue, note: QueueNote) -> None:
-        """Start the thread. It records its progress in `note`."""
-        self._place = graph, queue, note
+    def start(self, graph: GraphBase, queue: Queue) -> None:
+        """Start the thread."""
+        self._place = graph, queue
         signal = self._signal
         held = weakref.ref(self, lambda _: signal.put(None))
         threading.Thread(target=_run, args=(signal, held), name="meshfold observer", daemon=True).start()
@@ -58,19 +57,13 @@ class Dispatcher:
         """Call the observer with all waiting events. Return False if no more can arrive."""
         if self._place is None:
             return False
-        graph, queue, note = self._place
-        several = self._batch or self._columns_of is not None
+        graph, queue = self._place
         while items := self._take(queue):
             for item in items:
-                # Counted before the call, because the observer may change its list.
-                events = len(item) if several else 1
                 try:
                     refuse_coroutine(self._call(item))
                 except Exception as error:  # noqa: BLE001 - a failing observer is isolated
-                    note.error = failure_text(error)
-                    note.failures += 1
                     report_failure(graph, queue.edge, error)
-                note.handled += events
         return queue.open
 
     def _take(self, queue: Queue) -> Sequence[Any]:

@@ -273,7 +273,7 @@ class Kernel(GraphBase, Closing):
             return Subscription(self, attach_observer(self, r, fn, name, replay_latest))
         dispatcher = Dispatcher(fn, batch=batch, columns_of=r if columns else None)
         queue, note = self._attach_queue(r, name, "observer", capacity, overflow, replay_latest, dispatcher)
-        dispatcher.start(self, queue, note)
+        dispatcher.start(self, queue)
         return Subscription(self, queue.edge, note)
 
     def _attach_queue(

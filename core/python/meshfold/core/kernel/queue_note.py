@@ -1,4 +1,4 @@
-"""`QueueNote`: how far the reader of a queue has come. A source that must not lose events, such as a store, looks at it."""
+"""`QueueNote`: how full a queue is. A source that can wait, such as a store, looks at it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from meshfold._native import keep_arrivals, queue_levels
 from meshfold.core.kernel.edge import EdgeNote
-from meshfold.core.kernel.failures import failure_text
 from meshfold.core.model.registry import Overflow
 
 if TYPE_CHECKING:
@@ -45,29 +44,6 @@ class QueueNote(EdgeNote, ABC):
         self.overflow = overflow
         #: whether no further event will be taken. `levels` brings it up to date
         self.closed = False
-        #: events for which the observer has returned or raised. For a stream: those taken when it was last found empty
-        self.handled = 0
-        #: how often the observer has raised, and its last error. They are set before `handled`
-        self.failures = 0
-        self.error = ""
-        #: whether a saved position depends on it. Then it stays when nobody refers to its stream, or events would pass unread
-        self.holds_position = False
-
-    @property
-    def may_drop(self) -> bool:
-        """Whether the user chose a rule that drops events."""
-        return self.overflow not in (None, Overflow.BLOCK, Overflow.REJECT)
-
-    def found_empty(self) -> None:
-        """Note that the reader of a stream has asked for a further event, so it is through with all that it took."""
-        if self.kind == "stream":
-            self.handled = self.levels().taken
-
-    def interrupt(self, error: BaseException) -> None:
-        """Note that an exception has left the block of a stream. That is a failure if the last event was not finished."""
-        if self.handled < self.levels().taken:
-            self.error = failure_text(error)
-            self.failures += 1
 
     @abstractmethod
     def levels(self) -> Levels:

@@ -27,7 +27,7 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
     """The `Stream` of a route. It also has counters, and columns.
 
     Read it with `async for event in stream` or `for event in stream.blocking(timeout)`. It is closed when nothing refers
-    to it any more, unless a named reader of the store has to know which events were not read.
+    to it any more.
     """
 
     def __init__(self, graph: GraphBase, queue: Queue, wake: Wake, r: Route[T], note: QueueNote) -> None:
@@ -35,7 +35,6 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
         self._queue = queue
         self._route = r
         self.wake = wake
-        self._progress = note
         self._is_unwanted: Callable[[Event[T]], bool] | None = None
 
     @property
@@ -47,10 +46,9 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
         self._is_unwanted = is_unwanted
 
     def __del__(self) -> None:
-        if not self._progress.holds_position:
-            # After a fork the graph of a node refuses every call.
-            with contextlib.suppress(MeshfoldError):
-                self.close()
+        # After a fork the graph of a node refuses every call.
+        with contextlib.suppress(MeshfoldError):
+            self.close()
 
     def poll(self) -> tuple[Event[T]] | tuple[()] | None:
         # One at a time, so that a reader that stops leaves the rest in the queue.
@@ -59,11 +57,7 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
             event = self._queue.pop()
         if event is not None:
             return (event,)
-        self._progress.found_empty()
         return None if self._queue.open else ()
-
-    def _interrupted(self, error: BaseException) -> None:
-        self._progress.interrupt(error)
 
     def wait(self, timeout: float | None) -> bool:
         return self._queue.wait(timeout)
@@ -91,5 +85,4 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
         columns = take_columns(self._queue, self._route)
         if columns is not None:
             return (columns,)
-        self._progress.found_empty()
         return None if self._queue.open else ()

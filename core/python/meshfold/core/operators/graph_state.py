@@ -1,4 +1,4 @@
-"""The state of a graph: that of each operator, by name. Checkpoints, cuts and tasks all store this, each in its own place.
+"""The state of a graph: that of each operator, by name. Checkpoint files and consumers store this, each in its own place.
 
 `capture_state` takes it as of one moment, and `restore_state` gives it back to the operators with the same names. Operators with equal
 names are told apart by the order in which they were installed: the second is `NAME #2`. One without state has no part.
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 __all__ = (
     "GraphState",
     "capture_state",
+    "is_empty_actor",
     "named_operators",
     "numbered",
     "restore_layers",
@@ -133,6 +134,12 @@ def _is_empty(state: bytes) -> bool:
     except (ValueError, IndexError, msgspec.MsgspecError):
         return False
     return isinstance(shapes, ActorShape) and shapes.is_empty
+
+
+def is_empty_actor(note: object) -> bool:
+    """Return whether an operator is an actor that has nothing to lose now: it remembers nothing, and no event waits in it."""
+    actor = _actor_of(note)
+    return actor is not None and actor.state_shape(is_final=True).is_empty
 
 
 def _actor_of(note: object) -> Background | None:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from meshfold._native import checkpoint_rows, notes, settle_operator
 from meshfold.core.operators.graph_state import (
+    is_empty_actor,
     named_operators,
     numbered,
     restore_layers,
@@ -52,6 +53,8 @@ class StateChanges:
         self._graph = graph
         #: by the number of the operator
         self._saved: dict[int, _Saved] = {}
+        #: the names of the actors that had nothing to lose at the last `capture`
+        self.empty_actors: list[str] = []
 
     def restore(self, name: str, state: bytes) -> bool:
         """Give an operator its state. Return False if none has this name. Raises as `restore_state`."""
@@ -71,17 +74,24 @@ class StateChanges:
         graph = self._graph
         continued = {} if whole else self._saved
         self._saved = {}
+        installed = notes(graph)
+        empty: set[int] = set()
 
         def functions(number: int) -> list[bytes]:
             meanwhile()
+            if is_empty_actor(installed.get(number)):
+                empty.add(number)
             return [fold.save(whole=number not in continued) for fold in folds_of(graph, number)]
 
         rows = checkpoint_rows(graph, functions, set(continued))
         states: dict[str, bytes | Increment] = {}
+        self.empty_actors = []
         for name, (number, _, parts) in zip(numbered(row[1] for row in rows), rows, strict=True):
+            if number in empty:
+                self.empty_actors.append(name)
             if (saved := continued.get(number)) is None:
                 if any(parts):
-                    states[name] = whole_layer(parts, wiring_of(graph, number, notes(graph).get(number)))
+                    states[name] = whole_layer(parts, wiring_of(graph, number, installed.get(number)))
                     self._settle(number, name, [])
             elif saved.name == name:
                 states[name] = _increment(parts, saved.last)

@@ -57,7 +57,6 @@ class ValueQueue(QueueNote, Generic[T]):
             if values:
                 self._taken += 1
                 return (values.popleft(),)
-            self.found_empty()
             return () if self.closed else None
 
     def wait(self, timeout: float | None) -> None:

@@ -52,11 +52,10 @@ class ValueStream(Stream[T], Generic[T]):
         self._asked = False
 
     def __del__(self) -> None:
-        if not self._queue.holds_position:
-            # Not `close` of the queue, because a finalizer must not wait for a lock.
-            self._queue.closed = True
-            with contextlib.suppress(MeshfoldError):
-                self._operator.close()
+        # Not `close` of the queue, because a finalizer must not wait for a lock.
+        self._queue.closed = True
+        with contextlib.suppress(MeshfoldError):
+            self._operator.close()
 
     @property
     def dropped(self) -> int:
@@ -69,9 +68,6 @@ class ValueStream(Stream[T], Generic[T]):
             self._asked = True
             self._operator.begin()
         return self._queue.poll()
-
-    def _interrupted(self, error: BaseException) -> None:
-        self._queue.interrupt(error)
 
     def wait(self, timeout: float | None) -> None:
         self._queue.wait(timeout)

@@ -8,7 +8,6 @@ from typing import Any, Final
 from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import WiringError
-from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import Action
 from meshfold.core.ports.connectors import Sink, Source
 from meshfold.mesh.connecting.options import SinkOptions, SourceOptions, election_of
@@ -23,12 +22,12 @@ from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.report import ConnectorRow
 from meshfold.mesh.rpc.election import Election
 from meshfold.mesh.rpc.write_server import WriteServer
+from meshfold.mesh.store.outgoing import DurableShare
 from meshfold.mesh.store.routes import DurableRoutes
 
 __all__ = ("ConnectorRuns",)
 
 CONNECTORS_MAX: Final = 1024
-_WAITING: Final = FlowPolicy("propagate", overflow="block")
 
 
 class ConnectorRuns:
@@ -46,7 +45,6 @@ class ConnectorRuns:
         scope: Scope,
         routes: DurableRoutes,
         share: Callable[[Route[Any]], Bridge],
-        share_in_cut: Callable[[Route[Any], FlowPolicy], Bridge],
         write_servers: Mapping[str, WriteServer],
         election: Callable[[str], Election],
     ) -> None:
@@ -55,7 +53,6 @@ class ConnectorRuns:
         self._scope = scope
         self._routes = routes
         self._share = share
-        self._share_in_cut = share_in_cut
         self._write_servers = write_servers
         self._election = election
         self._runs: dict[str, ConnectorRun] = {}
@@ -83,14 +80,17 @@ class ConnectorRuns:
         requests = [] if options.setpoints is None else [options.setpoints.request]
         for owned in (route, *sides, *requests):
             self._trust.require(Action.OWN, owned)
-        for output in (route, *sides):
-            self._share_in_cut(output, _WAITING)
+        shares = [self._durable_share(output) for output in (route, *sides)]
         election = self._election(election_of(options.name)) if options.failover else None
-        gate = self._routes.source_gate
         committer = self._routes.committer
         return self._start(
-            SourceRun(self._me, self._scope, committer, gate, self._serve, source, options, election)
+            SourceRun(self._me, self._scope, committer, shares, self._serve, source, options, election)
         )
+
+    def _durable_share(self, route: Route[Any]) -> DurableShare:
+        share = self._share(route)
+        assert isinstance(share, DurableShare)
+        return share
 
     def _serve(self, scope: Scope, requests: Route[Any]) -> WriteServer:
         scope.defer(self._share(requests).close)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -18,6 +19,7 @@ from meshfold.mesh.connecting.source_store import SourceStore
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.rpc.election import Election
 from meshfold.mesh.store.committer import Committer
+from meshfold.mesh.store.outgoing import DurableShare
 
 __all__ = ("SourceRun",)
 
@@ -39,7 +41,7 @@ class SourceRun(ConnectorRun):
         me: ThisNode,
         parent: Scope,
         committer: Committer,
-        gate: asyncio.Lock,
+        shares: Sequence[DurableShare],
         serve: ServeRequests,
         source: Source,
         options: SourceOptions,
@@ -50,7 +52,7 @@ class SourceRun(ConnectorRun):
         self._serve = serve
         self._source = source
         self.options = options
-        self._store = SourceStore(me.graph, committer, gate, options, self._tally)
+        self._store = SourceStore(me.graph, committer, shares, options, self._tally)
         self._problems = me.graph.problems.part(self._what)
         self._scope.defer(self._problems.close)
         #: False while readings wait for the disk. Tags are not silent meanwhile
@@ -62,7 +64,7 @@ class SourceRun(ConnectorRun):
         store = self._store
         async with self._scope.child("reading") as scope:
             follows_good = not source.replays or options.silent_s is not None
-            begin = partial(store.open, scope, follows_good=follows_good)
+            begin = partial(store.open, follows_good=follows_good)
             while error := await scope.attempt("state", begin, problem=f"{self._what} cannot begin"):
                 self._fail(error)
                 await self._pause()

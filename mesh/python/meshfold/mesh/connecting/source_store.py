@@ -1,31 +1,30 @@
 """`SourceStore`: publishes the readings of one source, and saves its position with them.
 
-It is an input of the node's cuts (`store/committer.py`). So one transaction has the events, the position, the ids that were seen, and
-all that the node's operators have made of the events.
-
-Invariant: no cut is taken while only a part of some readings is published.
+Invariant: one transaction has the events of some readings on all three routes, their position, and the ids that were seen. None of
+those events is sent before it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from meshfold.core import Graph, Route, SystemClock
-from meshfold.core.concurrency.scope import Scope
 from meshfold.core.durations import instant_ns
-from meshfold.core.errors import MeshfoldError, WiringError, WouldBlock
+from meshfold.core.errors import MeshfoldError, QueueFull, WiringError, WouldBlock
 from meshfold.core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
+from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.connecting.options import SourceOptions
 from meshfold.mesh.connecting.qualities import Qualities, QualityChange
 from meshfold.mesh.connecting.recent_ids import RecentIds
 from meshfold.mesh.connecting.side_routes import Quality, RefusedRecord, quality_route, refused_route
 from meshfold.mesh.store.committer import Committer
-from meshfold.mesh.store.downstream import poll_until
+from meshfold.mesh.store.outgoing import DurableShare
 
 __all__ = ("SourceStore",)
 
@@ -42,9 +41,9 @@ class _SavedSource(msgspec.Struct, array_like=True):
 
 
 class SourceStore:
-    """The saved state of a source. Implements `Input`.
+    """The saved state of a source.
 
-    :param gate: held while readings are published. Whoever else holds it pauses all sources of the node
+    :param shares: of its route and the two beside it
     :param tally: gets the readings that were `published`, `repeated`, `refused` or `not_good`
     """
 
@@ -52,13 +51,14 @@ class SourceStore:
         self,
         graph: Graph,
         committer: Committer,
-        gate: asyncio.Lock,
+        shares: Sequence[DurableShare],
         options: SourceOptions,
         tally: Counter[str],
     ) -> None:
         self._graph = graph
         self._committer = committer
-        self._gate = gate
+        # All sources hold them in the same order.
+        self._shares = sorted(shares, key=lambda share: share.route.address)
         self._options = options
         self._tally = tally
         self._quality = quality_route(options.route)
@@ -67,9 +67,6 @@ class SourceStore:
         self._saved = _SavedSource()
         self._ids = RecentIds("", options.ids_max, ())
         self.qualities = Qualities(follows_good=False)
-        self._unsaved: dict[str, bytes] = {}
-        self._written = asyncio.Event()
-        self.busy = False
         self.last_refusal = ""
 
     @property
@@ -82,13 +79,13 @@ class SourceStore:
         """When readings were last saved, in whichever run; 0 if never."""
         return self._saved.read_ns
 
-    async def open(self, scope: Scope, *, follows_good: bool) -> None:
-        """Load what was saved, and take part in cuts until the scope closes. Raises as `Committer.restore`."""
-        committer = self._committer
-        store = committer.store
-        committer.observers.add(self._options.route)
-        await committer.restore()
-        await poll_until(lambda: committer.unsaved_note(self._key) is None)
+    async def open(self, *, follows_good: bool) -> None:
+        """Load what was saved, also by a run in this process that has just ended. Raises as `LocalStore`."""
+        store = self._committer.store
+        async with self._holding():
+            pass
+        await self._committer.wait_for_writes()
+        self._saved = _SavedSource()
         if note := await store.note(self._key):
             self._saved = msgspec.msgpack.decode(note, type=_SavedSource)
         prefix = f"{self._key}/ids/"
@@ -96,58 +93,82 @@ class SourceStore:
         good = await store.note(f"{self._key}/good") if follows_good else None
         tags = msgspec.msgpack.decode(good, type=list[str | None]) if good else []
         self.qualities = Qualities(follows_good=follows_good, good=tags)
-        committer.inputs.append(self)
-        scope.defer(lambda: committer.remove_input(self))
-
-    def notes(self) -> dict[str, bytes]:
-        """What the next cut has to save."""
-        return dict(self._unsaved)
-
-    def committed(self, notes: dict[str, bytes]) -> None:
-        """Note that a cut is on the disk."""
-        self._unsaved = {key: data for key, data in self._unsaved.items() if notes.get(key) is not data}
-        if not self._unsaved:
-            self._written.set()
 
     async def save(self, readings: Readings) -> None:
-        """Publish readings, and return when they are on the disk. It waits for as long as that takes."""
-        async with self._gate:
-            self.busy = True
-            now_ns = SystemClock.wall_ns()
-            now_s = asyncio.get_running_loop().time()
-            changes: list[QualityChange] = []
-            if readings.missing:
-                changes += self.qualities.lose_all(readings.missing, self.read_ns or now_ns)
-            if None in self.qualities.not_good and any(item.key is not None for item in readings.items):
-                del self.qualities.not_good[None]
-                changes.append(QualityChange(None, "good", "", now_ns))
-            for reading in readings.items:
-                if reading.id is not None and not self._ids.add(reading.key, reading.id):
-                    self._tally["repeated"] += 1
-                elif change := await self._take(reading, now_ns, now_s):
-                    changes.append(change)
-            position = self.position if readings.position is None else readings.position
-            self._saved = _SavedSource(position, now_ns)
-            await self._finish(changes, len(readings.items))
-        await self._written.wait()
+        """Publish readings, and return when they are on the disk. It waits for as long as that takes.
+
+        :raises WiringError: if the program has closed the bridge of one of its routes
+        """
+        await poll_until(
+            lambda: all(share.state == "closed" or share.writer.can_seal for share in self._shares)
+        )
+        await (await self._submit(readings, ())).wait()
 
     async def save_changes(self, changes: Sequence[QualityChange]) -> None:
-        """Publish changes of quality. The next cut has them."""
-        if changes:
-            async with self._gate:
-                await self._finish(changes, len(changes))
+        """Publish changes of quality. The next transaction has them."""
+        if changes and self._closed_share() is None:
+            await self._submit(None, changes)
 
-    async def _finish(self, changes: Sequence[QualityChange], events: int) -> None:
-        for change in changes:
-            quality = Quality(self._options.name, change.quality, _printable(change.reason))
-            await self._publish(self._quality, quality, change.key, change.time_ns)
-        if changes:
-            self._unsaved[f"{self._key}/good"] = msgspec.msgpack.encode(self.qualities.good)
-        self._unsaved |= self._ids.take_notes()
-        self._unsaved[self._key] = msgspec.msgpack.encode(self._saved)
-        self._written.clear()
-        self.busy = False
-        self._committer.delivered(max(events, 1))
+    async def _submit(self, readings: Readings | None, changes: Sequence[QualityChange]) -> asyncio.Event:
+        """Published events cannot be taken back. So only the end of the node interrupts this, and then none of them is written."""
+        transaction = self._transaction(readings, [*changes])
+        return await asyncio.shield(
+            self._committer.scope.isolate(f"saving {self._options.name}", transaction)
+        )
+
+    async def _transaction(self, readings: Readings | None, changes: list[QualityChange]) -> asyncio.Event:
+        async with self._holding():
+            self._require_open()
+            if readings is not None:
+                changes += await self._take_all(readings)
+            for change in changes:
+                quality = Quality(self._options.name, change.quality, _printable(change.reason))
+                await self._publish(self._quality, quality, change.key, change.time_ns)
+            await self._seal()
+            self._require_open()
+            notes = self._ids.take_notes() | {self._key: msgspec.msgpack.encode(self._saved)}
+            if changes:
+                notes[f"{self._key}/good"] = msgspec.msgpack.encode(self.qualities.good)
+            return self._committer.write((), notes)
+
+    @contextlib.asynccontextmanager
+    async def _holding(self) -> AsyncGenerator[None]:
+        async with contextlib.AsyncExitStack() as held:
+            for share in self._shares:
+                await held.enter_async_context(share.holding())
+            yield
+
+    async def _seal(self) -> None:
+        await poll_until(lambda: all(share.state == "closed" or share.seal_held() for share in self._shares))
+
+    def _closed_share(self) -> DurableShare | None:
+        return next((share for share in self._shares if share.state == "closed"), None)
+
+    def _require_open(self) -> None:
+        if (share := self._closed_share()) is not None:
+            raise WiringError(
+                f"the bridge of {share.route.text} was closed",
+                fix="close the source, and declare it again",
+                item=share.route.text,
+            )
+
+    async def _take_all(self, readings: Readings) -> list[QualityChange]:
+        now_ns = SystemClock.wall_ns()
+        now_s = asyncio.get_running_loop().time()
+        changes: list[QualityChange] = []
+        if readings.missing:
+            changes += self.qualities.lose_all(readings.missing, self.read_ns or now_ns)
+        if None in self.qualities.not_good and any(item.key is not None for item in readings.items):
+            del self.qualities.not_good[None]
+            changes.append(QualityChange(None, "good", "", now_ns))
+        for reading in readings.items:
+            if reading.id is not None and not self._ids.add(reading.key, reading.id):
+                self._tally["repeated"] += 1
+            elif change := await self._take(reading, now_ns, now_s):
+                changes.append(change)
+        position = self.position if readings.position is None else readings.position
+        self._saved = _SavedSource(position, now_ns)
+        return changes
 
     async def _take(self, reading: Reading, now_ns: int, now_s: float) -> QualityChange | None:
         """Publish a reading, or refuse it. Return how it changes the quality of its tag."""
@@ -203,7 +224,8 @@ class SourceStore:
     async def _publish(self, route: Route[Any], value: object, key: str | None, time_ns: int | None) -> None:
         try:
             self._graph.try_publish(route, value, key=key, time=time_ns)
-        except WouldBlock:
+        except (WouldBlock, QueueFull):
+            await self._seal()
             await self._graph.apublish(route, value, key=key, time=time_ns)
 
 

@@ -10,6 +10,7 @@ from typing import Final
 from meshfold.core import Address
 from meshfold.core.errors import NotLeader
 from meshfold.core.model.registry import Action
+from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.consumers.commands import AppliedCommands
 from meshfold.mesh.consumers.dead_letters import Letter
 from meshfold.mesh.consumers.runner import TaskRunner
@@ -31,7 +32,6 @@ from meshfold.mesh.protocol.consumers import (
     task_label,
 )
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.store.downstream import poll_until
 from meshfold.security import Identity
 
 __all__ = ("ConsumerAdmin",)

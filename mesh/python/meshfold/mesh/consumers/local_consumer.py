@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import WiringError
+from meshfold.core.errors import MeshfoldError, WiringError
 from meshfold.mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold.mesh.consumers.consumer import TaskStatus
 from meshfold.mesh.consumers.options import ConsumerOptions
@@ -28,9 +28,11 @@ class _LocalSupervisor(TaskSupervisor):
         definition: TaskDefinition,
         checkpoints: DiskCheckpoints,
         started: Callable[[], object],
+        failed: Callable[[MeshfoldError], object],
     ) -> None:
         super().__init__(context, definition, started, is_alone=True)
         self._checkpoints = checkpoints
+        self._failed = failed
         self.holds_task = True
         #: as of the last checkpoint, also between two runs
         self._counters: dict[str, int] = {}
@@ -44,6 +46,9 @@ class _LocalSupervisor(TaskSupervisor):
     async def _attempt(self) -> None:
         await self._checkpoints.open()
         await self._run_from(self._checkpoints)
+
+    def _start_failed(self, error: MeshfoldError) -> None:
+        self._failed(error)
 
     def _run_started(self, runner: TaskRunner) -> None:
         wait_s = max(0.0, self._problem_until - self._scope.loop.time()) + CHECK_S
@@ -72,12 +77,9 @@ class LocalConsumer(TaskConsumer):
             )
         super().__init__(host, scope, options, [task])
         running = self._context.scope
-        checkpoints = DiskCheckpoints(
-            host.me, running, host.durable.committer.store, task.name, self._outboxes
-        )
-        self._supervisor = _LocalSupervisor(self._context, task, checkpoints, self._become_ready)
+        checkpoints = DiskCheckpoints(host.me, host.durable.committer, task.name, self._outboxes)
+        self._supervisor = _LocalSupervisor(self._context, task, checkpoints, self._recover, self._fail)
         task.prepare(self._context)
-        running.defer(checkpoints.close)
         running.spawn_threadsafe("running", self._supervisor.run)
 
     @property

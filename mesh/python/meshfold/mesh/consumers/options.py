@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import re
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal, TypeAlias
@@ -12,10 +10,10 @@ from meshfold.consensus import LEASE_S
 from meshfold.core import Retry
 from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import WiringError
-from meshfold.mesh.member.work_names import work_pattern
+from meshfold.mesh.member.work_names import is_valid_name
 from meshfold.mesh.store.options import ReadOptions
 
-__all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions", "Since", "default_name", "name_in_use")
+__all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions", "Since", "name_in_use")
 
 #: Where a consumer without a checkpoint begins.
 Since: TypeAlias = Literal["first", "last"] | int | datetime | None
@@ -27,27 +25,11 @@ STATE_BYTES_MAX: Final = 60 * 1024 * 1024
 PARTITIONS_MAX: Final = 64
 
 
-def default_name(text: str) -> str:
-    """Return a valid name of a consumer for any text, such as a route. Different texts give different names."""
-    if _is_valid(text):
-        return text
-    readable = re.sub("[^a-z0-9]+", "-", text.lower())[-36:].strip("-")
-    return f"{readable or 'consumer'}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"
-
-
 def name_in_use(name: str, kind: str) -> WiringError:
     """Return the error for a second consumer with a name."""
     several = '; for one function on several routes, name="NAME/{route}" names each after its route'
     fix = "pass another name=" + (several if kind == "handler" else "")
     return WiringError(f"this node already has a consumer named {name}", fix=fix, item=name)
-
-
-def _is_valid(name: str) -> bool:
-    try:
-        work_pattern(name)
-    except WiringError:
-        return False
-    return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +61,7 @@ class ConsumerOptions:
 
         :raises WiringError: if one is invalid
         """
-        if not isinstance(name, str) or not _is_valid(name):  # pyright: ignore[reportUnnecessaryIsInstance]
+        if not isinstance(name, str) or not is_valid_name(name):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise WiringError(
                 f"{name!r:.80} is not a valid name of a consumer",
                 fix="use about 40 characters at most, of a-z, 0-9 and . _ / -",
@@ -108,4 +90,4 @@ class ConsumerOptions:
 
         :raises WiringError: if `since` is invalid
         """
-        return ReadOptions("at_least_once", self.name, self.since)
+        return ReadOptions("at_least_once", self.since)

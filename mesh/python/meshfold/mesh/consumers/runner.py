@@ -8,7 +8,7 @@ Nouns
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, NamedTuple
 
@@ -23,12 +23,15 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.protocol.consumers import ConsumerCommand, ConsumerKind, QueueDetails, TaskProgress
+from meshfold.mesh.protocol.node_queries import AskPosition, ReadPosition
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store import DurableLog, Position
 from meshfold.mesh.store.routes import DurableRoutes
 
-__all__ = ("RunContext", "TaskDefinition", "TaskRunner", "incomplete_input", "report_missed")
+__all__ = ("AskReader", "RunContext", "TaskDefinition", "TaskRunner", "incomplete_input", "report_missed")
+
+AskReader = Callable[[str, AskPosition], Awaitable[ReadPosition | None]]
 
 
 class RunContext(NamedTuple):
@@ -40,6 +43,8 @@ class RunContext(NamedTuple):
     durable: DurableRoutes
     voters: VoterClient
     turns: Turns
+    #: asks the node with a name how far it has read. None if there is no answer
+    ask_reader: AskReader
     #: for their problems
     scope: Scope
     #: returns the last reported counters of another task of the consumer; none while it does not run
@@ -117,6 +122,10 @@ class TaskRunner(ABC):
     async def wait_until_started(self) -> None:
         """Return when `Consumer.ready` should, while `run` runs."""
         return
+
+    def read_position(self, asked: AskPosition) -> ReadPosition | None:
+        """Return how far it has read a route, if that connects an actor on another node to one of its own."""
+        return None
 
     def check_room(self) -> None:
         """Continue to read, if the task has waited for another one."""

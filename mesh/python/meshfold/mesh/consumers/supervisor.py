@@ -120,6 +120,7 @@ class TaskSupervisor(ABC):
         if error.fields.get("because") == "start":
             # An actor may need a database or a device that comes back.
             self._scope.note_exception(f"the start of {self.definition.name.text}", error.__cause__ or error)
+            self._start_failed(error)
             return WAIT_S
         if error.fields.get("waits"):
             self._is_outdated = True
@@ -127,6 +128,10 @@ class TaskSupervisor(ABC):
         if isinstance(error, TooLarge) and not self._is_alone:
             return WAIT_S
         raise error
+
+    def _start_failed(self, error: MeshfoldError) -> None:
+        """Called when an actor cannot start. The task is tried again."""
+        return
 
     def _clear_old_problem(self) -> None:
         """Call it while the task runs, on whichever node."""

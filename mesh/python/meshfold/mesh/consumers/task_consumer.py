@@ -18,7 +18,7 @@ from meshfold.mesh.consumers.checkpoints.outputs import Outputs
 from meshfold.mesh.consumers.consumer import Consumer
 from meshfold.mesh.consumers.options import ConsumerOptions
 from meshfold.mesh.consumers.registration import Registration
-from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+from meshfold.mesh.consumers.runner import AskReader, RunContext, TaskDefinition, TaskRunner
 from meshfold.mesh.consumers.supervisor import TaskSupervisor
 from meshfold.mesh.consumers.turns import Turns
 from meshfold.mesh.member.records import Records
@@ -43,6 +43,7 @@ class ConsumerHost(NamedTuple):
     voters: VoterClient
     electorate: MeshElectorate
     turns: Turns
+    ask_reader: AskReader
 
 
 class TaskConsumer(Supervised, Consumer):
@@ -76,6 +77,7 @@ class TaskConsumer(Supervised, Consumer):
             host.durable,
             host.voters,
             host.turns,
+            host.ask_reader,
             self._scope.child("tasks"),
             self._counters_of,
         )

@@ -40,10 +40,6 @@ class RouteReader(Protocol):
     def latest(self) -> Event[Any] | None: ...
 
 
-class _StoredReader(RouteReader, Protocol):
-    def last_seq(self, producer: bytes, incarnation: bytes) -> int | None: ...
-
-
 B = TypeVar("B")
 
 
@@ -114,9 +110,9 @@ class Bridges:
         self._uses: list[str] = []
         self._uses_changed = False
         #: read from the store, so they need no heartbeats of the producers
-        self.stored: dict[str, _StoredReader] = {}
+        self.stored: dict[str, RouteReader] = {}
         #: the readers of the store that feed the graph, and whose routes have placeholders
-        self.stored_patterns = _Table[_StoredReader]()
+        self.stored_patterns = _Table[RouteReader]()
         self._end_listeners: list[Callable[[bytes, bytes, bool], None]] = []
         #: accept the write requests of the shared request routes
         self.write_servers: dict[str, WriteServer] = {}

@@ -1,11 +1,7 @@
-"""`GraphEvents`: the events of a route of the graph, for a handler that does not read them from the store.
-
-To a named reader whose operators publish on the route, it is an observer: the position waits until the handler has returned.
-"""
+"""`GraphEvents`: the events of a route of the graph, for a handler that does not read them from the store."""
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any
 
@@ -22,11 +18,9 @@ class GraphEvents:
 
     def __init__(self, graph: Graph, route: Route[Any], name: str) -> None:
         self._stream = graph.stream(route)
-        self._note: QueueNote = notes(graph)[self._stream.number]
-        self._note.kind = "observer"
-        self._note.name = name
-        #: the tickets of the unfinished events, in order
-        self._open: OrderedDict[int, None] = OrderedDict()
+        note: QueueNote = notes(graph)[self._stream.number]
+        note.kind = "observer"
+        note.name = name
         self._taken = 0
         self._final: EdgeCounters | None = None
         #: events that are not tried again
@@ -43,22 +37,14 @@ class GraphEvents:
         if event is None:
             return None
         self._taken += 1
-        self._open[self._taken] = None
         return event, self._taken
 
     def handled(self, events: Sequence[WaitingEvent[int]]) -> None:
-        """Note that the handler has returned for events."""
-        for waiting in events:
-            del self._open[waiting.ticket]
-        self._note.handled = next(iter(self._open), self._taken + 1) - 1
+        """Do nothing, because there is no offset to save."""
 
     def given_up(self, waiting: WaitingEvent[int], reason: str) -> None:
-        """Count an event. Unless it was only rejected, that is the failure of an observer."""
+        """Count an event."""
         self.given_up_events += 1
-        if waiting.attempts:
-            self._note.error = reason
-            self._note.failures += 1
-        self.handled([waiting])
 
     def guard(self, event: Event[Any]) -> None:
         """Return None: only a reader of the store knows of crashes."""

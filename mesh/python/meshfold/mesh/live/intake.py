@@ -11,8 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from msgspec.structs import replace
-
 from meshfold._native import batch_events
 from meshfold.core import Event, Inlet, Route
 from meshfold.core.errors import DecodeError
@@ -35,7 +33,6 @@ class Intake:
         self.route = route
         self._reject = reject
         self.converters = Converters(route)
-        self._left_out = 0
         #: what every event of this route gets
         self.taints: tuple[Taint, ...] = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
 
@@ -52,19 +49,10 @@ class Intake:
             try:
                 return convert(data)
             except DecodeError:
-                self._left_out += 1
                 self._reject("schema", self.route.text)
                 return None
 
         return None if payload is None else rewrite_payloads(payload, convert_or_reject)
-
-    def converted(self, batch: Batch) -> tuple[Batch, int]:
-        """Return a batch in the route's schema, and the number of values that are left out. Raises as `convert`."""
-        if batch.schema_id == self.route.schema.id:
-            return batch, 0
-        before = self._left_out
-        payload = self.convert(batch.schema_id, batch.payload, batch.description)
-        return replace(batch, schema_id=self.route.schema.id, payload=payload), self._left_out - before
 
     def push(self, inlet: Inlet, batch: Batch, taints: Sequence[Taint] = ()) -> InletReceipt:
         """Push a batch into a graph. Raises as `convert` and `Inlet.push`."""

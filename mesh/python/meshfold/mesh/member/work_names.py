@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
+import re
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from meshfold.consensus import check_name
 from meshfold.core import Address, Route, Schema, unescape_token
+from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import EVERYTHING, missing_grant, require_admin
 from meshfold.security import GrantBook, Identity
@@ -15,6 +18,8 @@ from meshfold.security.capability import pattern_covers
 __all__ = (
     "JOURNALS",
     "TaskName",
+    "default_name",
+    "is_valid_name",
     "may_list_consumer",
     "may_run",
     "require_consumer_control",
@@ -83,6 +88,23 @@ def work_pattern(work: str) -> str:
     :raises WiringError: if the name is not valid
     """
     return ".".join((*_address(work, "main", "state").text.split(".")[:4], ">"))
+
+
+def default_name(text: str) -> str:
+    """Return a valid name of a consumer for any text, such as a route. Different texts give different names."""
+    if is_valid_name(text):
+        return text
+    readable = re.sub("[^a-z0-9]+", "-", text.lower())[-36:].strip("-")
+    return f"{readable or 'consumer'}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"
+
+
+def is_valid_name(name: str) -> bool:
+    """Return whether a consumer may have a name."""
+    try:
+        work_pattern(name)
+    except WiringError:
+        return False
+    return True
 
 
 def require_work(book: GrantBook, member: Identity, work: str, *actions: Action) -> None:

@@ -19,6 +19,7 @@ from typing import Any, Final, Literal, Self
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.logs import get_logger
 from meshfold.core.model.registry import Action
+from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.call_threads import CallThreads
 from meshfold.mesh.live.handler_calls import CLOSE_S
@@ -29,7 +30,6 @@ from meshfold.mesh.protocol.invocations import InvocationOutcome, InvocationRequ
 from meshfold.mesh.protocol.raised_errors import RaisedError
 from meshfold.mesh.rpc.call_route import CallRoute
 from meshfold.mesh.rpc.call_values import ValueReader, serving_for, typed_value
-from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.telemetry import Recorder
 from meshfold.mesh.telemetry.app_spans import app_span
 from meshfold.security import Identity

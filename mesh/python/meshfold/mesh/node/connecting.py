@@ -45,8 +45,8 @@ class RunsConnectors(Everyday):
     ) -> Bridge:
         """Publish what another system has on a durable route. It works before and after the node is entered.
 
-        Readings, the source's position, and what this node's pipelines make of them are saved in one transaction. Only then does
-        the source acknowledge them. So declare those pipelines together with the source, best before the node is entered. The
+        Readings, their ids and the source's position are saved in one transaction. Only then does the source acknowledge them, and
+        this node's consumers get them from its disk, also without a broker. The
         source connects again after every failure, for ever, and `meshfold status` says why it is not connected.
 
         Only good readings become events, in the order in which they were read. Each change of a tag's quality goes to the route
@@ -57,7 +57,7 @@ class RunsConnectors(Everyday):
 
         :param name: of its saved position: up to 64 of `a-z 0-9 _ -`
         :param failover: run it on only one of the nodes that declare it: the leader of the election `connectors/NAME`. Recent ids
-            and the states of pipelines stay on each node
+            stay on each node
         :param linger: the least time between two transactions, unless the source has a backlog. More saves CPU time. The `delay`
             of the route raises it, up to a minute
         :param silent_after: the time without a reading after which a tag is bad. None: never
@@ -67,7 +67,7 @@ class RunsConnectors(Everyday):
             three seconds of their arrival and while their asker waits, or never. They are `refused` while the device is away, and
             if less than a second of that time is left
         :raises WiringError: if an argument is invalid, the name is taken, the route is not durable, another source has one of its
-            tags on that route, or this node is a replica, has a temporary folder, reads the route, or shares it in another way
+            tags on that route, or this node is a replica, has a temporary folder, reads the route, or shares it with other options
         :raises GrantDenied: if this node does not own the route and the two beside it
         """
         from meshfold.mesh.connecting.options import SourceOptions
@@ -160,7 +160,6 @@ class RunsConnectors(Everyday):
                 session.handler_scope,
                 session.store.routes,
                 self.share,
-                session.share_in_cut,
                 session.bridges.write_servers,
                 self.election,
             )

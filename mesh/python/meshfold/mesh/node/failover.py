@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 
 from meshfold.core import Graph
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import WiringError
+from meshfold.core.errors import MeshfoldError, WiringError
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.presence.discovery import Discovery
+from meshfold.mesh.protocol.node_queries import DURABLE_POSITION, AskPosition, ReadPosition
 from meshfold.mesh.protocol.report import TaskRow
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
@@ -86,6 +87,7 @@ class Failover:
             self._voters,
             self.electorate,
             Turns(),
+            self._ask_reader,
         )
         return ConsumerRegistry(host, self._consumers_scope, self._responder)
 
@@ -118,6 +120,14 @@ class Failover:
         return TaskClient(
             name, self._me, directory, self._requester, self._responder, self.electorate, self._find
         )
+
+    async def _ask_reader(self, name: str, asked: AskPosition) -> ReadPosition | None:
+        identity = self._trust.directory.by_name(name, self._trust.book.policy.revoked)
+        try:
+            identity = identity or await self._discovery.find(name=name)
+            return None if identity is None else await self._requester.ask(identity, DURABLE_POSITION, asked)
+        except MeshfoldError:
+            return None
 
     async def _find(self, tag: bytes) -> Identity | None:
         return await self._discovery.find(id=tag.hex())

@@ -16,7 +16,6 @@ from meshfold.core.concurrency.exception_log import clipped
 from meshfold.core.errors import WiringError
 from meshfold.core.model.event import queried_event
 from meshfold.core.model.registry import Action
-from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.authorization import administers, missing_grant, require_admin
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
@@ -76,14 +75,12 @@ class NodeHandlers:
         trust: MeshTrust,
         records: Records,
         responder: Responder,
-        bridges: Bridges,
         failover: Failover,
         producers: Producers,
     ) -> None:
         self._me = me
         self._trust = trust
         self._records = records
-        self._bridges = bridges
         self._failover = failover
         self._producers = producers
         responder.serve(LATEST, self._latest)
@@ -102,10 +99,11 @@ class NodeHandlers:
         return sight
 
     async def _durable_position(self, sender: Identity, asked: AskPosition) -> ReadPosition:
-        bridge = self._bridges.stored.get(asked.route)
-        if bridge is None or not self._trust.book.decide(sender.tag, Action.OWN, bridge.route.addr).allowed:
-            return ReadPosition(None, False)
-        return ReadPosition(bridge.last_seq(sender.tag, asked.incarnation), bridge.counters["caught_up"])
+        if self._trust.book.probe(sender.tag, Action.OWN, Address.parse(asked.route)).allowed:
+            for runner in self._failover.runners():
+                if (position := runner.read_position(asked)) is not None:
+                    return position
+        return ReadPosition(None, False)
 
     async def _latest(self, sender: Identity, asked: AskLatest) -> LatestEvent:
         sight = GrantedSight(self._me, self._trust, sender)

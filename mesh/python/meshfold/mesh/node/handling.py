@@ -219,6 +219,6 @@ def _name_of(function: object, given: str | None, route: Route[Any]) -> str:
     text = (given or ("on/{route}" if own == "<lambda>" else own)).replace("{route}", route.text)
     if not route.has_history:
         return text
-    from meshfold.mesh.consumers.options import default_name
+    from meshfold.mesh.member.work_names import default_name
 
     return default_name(text)

@@ -243,6 +243,11 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         return self._running().connection.transport
 
     @property
+    def folder(self) -> Path:
+        """The folder with this node's own files. Raises `WiringError` if the node is not connected."""
+        return self._running().me.store.restart_state.folder
+
+    @property
     def network_host(self) -> NetworkHost:
         """What `NodePlacement` needs of this node. Raises `WiringError` if the node is not connected."""
         return self._running().network_host()
@@ -361,7 +366,7 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
             from meshfold.mesh.store.options import ReadOptions, require_durable
 
             require_durable(r, "since= and latest= do not apply")
-            options = ReadOptions("latest" if latest or r.latest else "at_least_once", None, since)
+            options = ReadOptions("latest" if latest or r.latest else "at_least_once", since)
         return self._declare(f"the bridge of {r.text}", lambda session: session.read(r, options))
 
     def merge(self, r: Route[T], sites: Sequence[str | None], *, into: Route[T]) -> Bridge:
@@ -710,8 +715,6 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         if self._session is not None:
             heartbeats = self._session.presence.heartbeats
             heartbeats.failure = heartbeats.failure or failure
-            if kind is not None:
-                self._session.store.interrupt()
             await self._end(kind)
 
     def __enter__(self) -> Self:

@@ -49,9 +49,10 @@ class NodeEnds(NamedTuple):
         )
 
     def _consume(self, pipeline: FinishedPipeline, arguments: ConsumerArguments) -> Consumer:
-        from meshfold.mesh.consumers.options import ConsumerOptions, default_name
+        from meshfold.mesh.consumers.options import ConsumerOptions
         from meshfold.mesh.consumers.pipelines.definitions import pipeline_tasks
         from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring
+        from meshfold.mesh.member.work_names import default_name
 
         if not pipeline.outputs or is_private(pipeline.outputs[0]):
             raise WiringError(

@@ -22,7 +22,7 @@ from meshfold.core.model.registry import Action
 from meshfold.core.operators.ends import FinishedPipeline
 from meshfold.core.operators.operator import Operator
 from meshfold.mesh.consumers.consumer import Consumer
-from meshfold.mesh.live import Bridge
+from meshfold.mesh.live import Bridge, OutgoingBridge
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.node.failover import Failover
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from meshfold.mesh.consumers.options import ConsumerOptions
     from meshfold.mesh.consumers.pipelines.graph_definition import GraphDefinition
     from meshfold.mesh.consumers.task_consumer import TaskConsumer
-    from meshfold.mesh.store.tail import TailRead
+    from meshfold.mesh.store.graph_reader import GraphReader
 
-__all__ = ("Pipes", "is_private")
+__all__ = ("Pipes", "is_private", "withhold_retained")
 
 #: Seconds between two checks whether a stream was closed.
 CLOSED_S: Final = 2.0
@@ -45,6 +45,12 @@ CLOSED_S: Final = 2.0
 def is_private(route: Route[Any]) -> bool:
     """Return whether a route stays in its process."""
     return route.addr.layer in ("internal", "ephemeral")
+
+
+def withhold_retained(share: Bridge) -> None:
+    """Give new readers of a live route no earlier event. An actor that restarts would process it a second time."""
+    if isinstance(share, OutgoingBridge):
+        share.withhold_retained()
 
 
 class Pipes:
@@ -112,6 +118,9 @@ class Pipes:
             [route for route in inputs if not route.latest],
             [route for route in outputs if not route.has_history],
         )
+        for port in tasks[0].remote_ports:
+            if port.is_output and not port.route.is_durable:
+                withhold_retained(self._share(port.route))
         consumer = self._failover.consumers.start(options, tasks)
         for route in (*tasks[0].inputs, *(route for route in inputs if route.latest)):
             self._check(route, lambda: consumer.state == "closed")
@@ -186,7 +195,7 @@ class Pipes:
 
         scope.every("waiting for its end", CLOSED_S, close_if_removed, at_once=False)
         FailureLog(self._me.name, graph).start(scope)
-        readers: list[TailRead] = []
+        readers: list[GraphReader] = []
         for route in stored:
             if route.latest:
                 self._store.routes.read_latest(scope, route, graph)
@@ -200,6 +209,6 @@ def _push(graph: Graph, event: Event[Any]) -> None:
     push_events(graph, event.route, [event])
 
 
-def _read_until_s(readers: Sequence[TailRead]) -> float | None:
+def _read_until_s(readers: Sequence[GraphReader]) -> float | None:
     times = [reader.read_until_s for reader in readers]
     return None if None in times else min(time or 0.0 for time in times)

@@ -365,7 +365,7 @@ class Session:
         responder.serve(ROWS, tables.page)
         responder.serve(INVOKE, lambda caller, invocation: self.calls.answer(caller, invocation))
         producers = Producers(me, trust.directory, self.requester, self.presence.discovery, self.failover)
-        NodeHandlers(me, trust, records, responder, bridges, self.failover, producers)
+        NodeHandlers(me, trust, records, responder, self.failover, producers)
         self.inspector = Inspector(
             me,
             trust,
@@ -428,14 +428,6 @@ class Session:
         """Share a live route. See `Node.share`."""
         return self._checked("publishes", self.bridge_factory.share(route, express, fence, flow))
 
-    def share_in_cut(self, route: Route[Any], flow: FlowPolicy | None = None) -> Bridge:
-        """Share a durable route whose events are stored only with the node's cuts. Raises as `Node.share`."""
-        from meshfold.mesh.store.options import ShareOptions
-
-        self.presence.hints.sharing_durably(route)
-        options = ShareOptions.of(route).in_checkpoints()
-        return self.store.routes.share(route, options, flow, express=False, fence=None)
-
     def read(self, route: Route[Any], options: ReadOptions | None) -> Bridge:
         """Read a route into the graph: from the store with these options, else live. See `Node.read`."""
         self.presence.hints.look_soon()
@@ -443,12 +435,6 @@ class Session:
             self.bridge_factory.read(route) if options is None else self.store.routes.read(route, options)
         )
         return self._checked("reads", bridge)
-
-    def read_in_cut(self, route: Route[Any], name: str) -> Bridge:
-        """Read a durable route into the graph, and save the position under a name with the node's cuts."""
-        from meshfold.mesh.store.options import ReadOptions
-
-        return self.read(route, ReadOptions("effectively_once", name, None))
 
     def tail(self, route: Route[Any], graph: Graph, since: datetime) -> None:
         """See `DurableRoutes.tail`."""
@@ -482,7 +468,7 @@ class Session:
         from meshfold.mesh.store.options import ReadOptions
 
         def read() -> Bridge | None:
-            latest = ReadOptions("latest", None, None) if route.latest else None
+            latest = ReadOptions("latest", None) if route.latest else None
             return None if self.bridges.reading_the_store(route) else self.read(route, latest)
 
         self.presence.hints.look_soon()
@@ -519,17 +505,7 @@ class Session:
         """Return what a network of actors needs."""
         from meshfold.mesh.node.network_host import NetworkHost
 
-        return NetworkHost(
-            self.me,
-            self.trust,
-            self.scope,
-            self.requester,
-            self.presence.discovery,
-            self.bridges,
-            self.store,
-            share_in_cut=self.share_in_cut,
-            read_in_cut=self.read_in_cut,
-        )
+        return NetworkHost(self.scope.loop, self.trust.require)
 
     async def start(self, wait_s: float | None, *, needs_keys: bool, is_command: bool) -> None:
         """Connect and take part, or start alone. After an error, `close` ends what was started.
@@ -561,7 +537,7 @@ class Session:
                 wait_s = math.inf if self.trust.is_voter else 0.0
             await arrive_within(me.name, self._steps(wait_s, needs_keys), wait_s)
         if persistent:
-            await self.store.resume()
+            self.store.resume()
 
     def _can_start_alone(self) -> bool:
         """Whether this node has joined its mesh, or has run in it. A voter is a part of what the others wait for."""

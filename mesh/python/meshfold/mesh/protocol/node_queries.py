@@ -20,6 +20,7 @@ __all__ = (
     "GRAPH",
     "LATEST",
     "REFUSALS",
+    "WAITS_FOR_MAX",
     "AskAudit",
     "AskExplain",
     "AskGraph",
@@ -159,10 +160,15 @@ class AuditTail(Record, frozen=True):
     broken: str
 
 
+#: The most names in `ReadPosition.waits_for`.
+WAITS_FOR_MAX: Final = 64
+
+
 class AskPosition(Record, frozen=True):
-    """Asks a reader how far it has read what an incarnation of the sender has stored on a route."""
+    """Asks a reader how far it has read what an incarnation of a producer has stored on a route."""
 
     route: str
+    producer: bytes
     incarnation: bytes
 
 
@@ -171,6 +177,8 @@ class ReadPosition(Record, frozen=True):
 
     seq: Figure | None
     idle: bool
+    #: the nodes that hold it up, also through others
+    waits_for: Annotated[list[Name], msgspec.Meta(max_length=WAITS_FOR_MAX)] = []
 
 
 GRAPH: Final = Call(

@@ -46,7 +46,7 @@ class _SiteValues(LatestRead):
         route: Route[Any],
         wake: Callable[[], None],
     ) -> None:
-        super().__init__(me.graph, me.clock, refusals, scope, log, route, ReadOptions("latest", None, None))
+        super().__init__(me.graph, me.clock, refusals, scope, log, route, ReadOptions("latest", None))
         self._wake = wake
         self._decoding_graph = Graph()
         self._decoder = self._decoding_graph.links.inlet(route)

@@ -22,10 +22,10 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.route import Secrecy
 from meshfold.mesh.base.files import write_private
+from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Retention
 from meshfold.mesh.store.committer import Committer
-from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.outbox import load_rows

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -13,7 +12,6 @@ from meshfold._native import forget_producer
 from meshfold.core import Event, Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch, TaintExceeded, WiringError
-from meshfold.core.model.registry import Taint
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.live.base import Bridge
 from meshfold.mesh.live.batch import Batch
@@ -21,12 +19,11 @@ from meshfold.mesh.live.intake import Intake
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store.accounts import Accounts
-from meshfold.mesh.store.downstream import Downstream
 from meshfold.mesh.store.entry_reader import Lag
 from meshfold.mesh.store.follower import Follower
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions
-from meshfold.mesh.store.position import Position
+from meshfold.mesh.store.reader_queues import ReaderQueues
 
 __all__ = ("DurableRead",)
 
@@ -55,10 +52,7 @@ class DurableRead(Bridge):
         self.options = options
         self._follower: Follower | None = None
         self._credit = asyncio.Event()
-        streams = options.contract == "at_least_once"
-        self._downstream = Downstream(
-            graph, route, streams=streams, actors=streams and options.name is not None
-        )
+        self._queues = ReaderQueues(graph, route)
         self._intake = Intake(route, refusals.reject)
         self._accounts = Accounts(route, clock.mono_ns(), partial(forget_producer, graph, route))
         self._delivered = self._frames = 0
@@ -66,18 +60,13 @@ class DurableRead(Bridge):
         self._sealed_ms = 0
         self._dropped: Counter[str] = Counter()
         self.rate = self._accounts.rate
-        self._renew_inlet()
-
-    def _renew_inlet(self) -> None:
-        """Events that wait for credit in an earlier inlet are never delivered."""
-        self._deliver_to(self.route)
-        self._accounts.withdraw_pending()
+        self._deliver_to(route)
 
     def _deliver_to(self, route: Route[Any]) -> None:
         self._inlet = self._graph.links.inlet(route, name="bridge")
-        # Only the node's loop delivers, so that a cut knows how far a batch has come.
+        # Only the node's loop delivers, so that the queues keep all events.
         self._inlet.on_room = self._on_credit
-        self._downstream.route = route
+        self._queues.route = route
 
     def start(self) -> None:
         """Begin to read."""
@@ -128,22 +117,17 @@ class DurableRead(Bridge):
         """Count events of a batch's incarnation as dropped. A negative count takes that back."""
         self._dropped[reason] += self._accounts.of(batch).drop(reason, count)
 
-    def _is_in_graph(self, batch: Batch) -> bool:
-        """Whether the graph got the events of a batch when this node published them."""
-        return (batch.producer, batch.incarnation) == (self._graph.producer, self._graph.incarnation)
-
-    async def _deliver(
-        self, batch: Batch, skip: int = 0, taints: Sequence[Taint] = (), *, keep: bool = True
-    ) -> None:
+    async def _deliver(self, batch: Batch, skip: int = 0, *, keep: bool = True) -> None:
         """Push a batch without its first `skip` events. Return when the graph has processed all.
 
-        :param keep: see `Downstream.delivering`
+        :param keep: see `ReaderQueues.delivering`
         :raises SchemaMismatch: if it has a schema that the route neither has nor converts
         :raises TaintExceeded: if the route does not allow its taints
         """
         graph = self._graph
         ids = (batch.producer, batch.incarnation)
-        if self._is_in_graph(batch):
+        if ids == (graph.producer, graph.incarnation):
+            # The graph got them when this node published them.
             return
         account = self._accounts.of(batch)
         before_seq = batch.first_seq + skip - 1
@@ -153,11 +137,11 @@ class DurableRead(Bridge):
             self._deliver_to(batch.route)
         if is_match or account.last_seq != before_seq:
             # The position decides what is new, not the inlet.
-            forget_producer(graph, self._downstream.route, *ids)
+            forget_producer(graph, self._queues.route, *ids)
             self._inlet.expect(*ids, before_seq)
-        async with self._downstream.delivering(keep=keep):
+        async with self._queues.delivering(keep=keep):
             try:
-                taken = self._intake.push(self._inlet, batch, taints)
+                taken = self._intake.push(self._inlet, batch)
             except DecodeError:
                 self._refusals.reject("batch", self.route.text)
                 self._drop(batch, "link_loss", batch.count - skip)
@@ -173,24 +157,13 @@ class DurableRead(Bridge):
         while taken.held and self._inlet.held:
             await self._credit.wait()
             self._credit.clear()
-            async with self._downstream.delivering(keep=keep):
+            async with self._queues.delivering(keep=keep):
                 self._inlet.go_on()
         if is_match:
             forget_producer(graph, batch.route, *ids)
         account.delivered = account.delivered + count
         account.pending = 0
         self.rate.note(self._clock.mono_ns(), count, None)
-
-    def _position(self, follower: Follower) -> Position:
-        """The events that have entered the graph."""
-        return follower.position
-
-    def last_seq(self, producer: bytes, incarnation: bytes) -> int | None:
-        """The highest number of an incarnation that this reader has, also from an earlier run. None if it does not read."""
-        if self._follower is None or self._state != "ready":
-            return None
-        seen = self._position(self._follower).sources.get(self.route.addr.tag + producer + incarnation)
-        return 0 if seen is None else seen.last
 
     def latest(self) -> Event[Any] | None:
         """The newest event of the route in this graph."""
@@ -242,12 +215,5 @@ class DurableRead(Bridge):
 
     async def _close(self) -> None:
         self._become_closed()
-        try:
-            if self._follower is not None:
-                await self._follower.close()
-            await self._await_observers()
-        finally:
-            self._downstream.close()
-
-    async def _await_observers(self) -> None:
-        """Let the observers finish before this reader closes. Without a position to save, there is no need to wait."""
+        if self._follower is not None:
+            await self._follower.close()

@@ -63,7 +63,7 @@ class LatestRead(DurableRead):
             await self._open(follower)
             values = await load_values(self._refusals, self._log, follower)
             # This reader waits for no queue. So only one load, whose size is limited, may exceed their capacity.
-            keep = not self._downstream.full()
+            keep = not self._queues.full()
             for count, value in enumerate(values, 1):
                 if not count % TURN_VALUES:
                     await asyncio.sleep(0)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 from typing import TYPE_CHECKING, Any
 
 from meshfold.core import Event
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.factory import BridgeFactory
@@ -104,14 +102,9 @@ class LazyStore:
             payloads,
         )
 
-    async def resume(self) -> None:
-        """Load the state of the last run, and send what its outboxes still have. Call it if this process owns the node's folder."""
-        files = self._me.store.restart_state
-        if files.database_path.exists():
-            # The first reader or source tries again, and reports the error.
-            with contextlib.suppress(MeshfoldError):
-                await self.routes.committer.state.load()
-        if files.outboxes_path.exists():
+    def resume(self) -> None:
+        """Send what the outboxes of the last run still have. Call it if this process owns the node's folder."""
+        if self._me.store.restart_state.outboxes_path.exists():
             self.routes.earlier.start()
 
     def shared(self, address: str) -> Bridge | None:
@@ -131,11 +124,6 @@ class LazyStore:
         """See `Committer.wait_for_outputs`."""
         if self._routes is not None:
             await self._routes.committer.wait_for_outputs()
-
-    def interrupt(self) -> None:
-        """Note that an exception or a cancellation ends the node."""
-        if self._routes is not None:
-            self._routes.committer.is_interrupted = True
 
     def outbox_rows(self) -> list[OutboxRow]:
         """See `DurableRoutes.outbox_rows`."""

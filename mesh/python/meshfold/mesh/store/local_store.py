@@ -1,4 +1,4 @@
-"""`LocalStore`: the SQLite file in a node's folder with its outboxes, the positions of its readers, and operator state.
+"""`LocalStore`: the SQLite file in a node's folder with its outboxes, the positions of its sources, and the checkpoints of its consumers.
 
 They share one file, so that one transaction can change them all. Small writes go to a `RowLog` first, and the next transaction takes them along.
 """

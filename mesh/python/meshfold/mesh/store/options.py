@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, Literal
+from typing import Any, Literal
 
 from meshfold.consensus import Token
 from meshfold.core import Route
@@ -13,8 +13,6 @@ from meshfold.core.errors import WiringError
 from meshfold.mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN, Retention
 
 __all__ = ("ReadOptions", "ShareOptions", "require_durable")
-
-NAME_MAX: Final = 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,10 +47,6 @@ class ShareOptions:
             return cls("latest", retention, retention.size_bytes // 4, token)
         return cls("at_least_once", retention, outbox_bytes or SIZE_BYTES, None)
 
-    def in_checkpoints(self) -> ShareOptions:
-        """Return the options for events that are stored only together with a checkpoint. Latest values never are."""
-        return self if self.contract == "latest" else replace(self, contract="effectively_once")
-
 
 def require_durable(route: Route[Any], consequence: str) -> None:
     """Return if a route is declared as durable.
@@ -74,15 +68,12 @@ class ReadOptions:
     """
 
     contract: str
-    name: str | None
     since: Literal["first", "last"] | int | datetime | None
 
     def __post_init__(self) -> None:
         since = self.since
         if self.contract == "latest" and since is not None:
             raise WiringError("since= does not apply to latest values", fix="leave it out", item="since")
-        if self.name is not None and not (0 < len(self.name) <= NAME_MAX and self.name.isprintable()):
-            raise WiringError(f"a reader's name has 1 to {NAME_MAX} printable characters", item="name")
         if isinstance(since, datetime):
             valid = since.tzinfo is not None and 0 <= since.timestamp() < 2**33
         else:

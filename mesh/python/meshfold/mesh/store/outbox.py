@@ -78,7 +78,7 @@ class Outbox:
         self.rows = rows
         self._route = route
         self.limit_bytes = limit_bytes
-        self._send_early = send_early
+        self.send_early = send_early
         self.is_open = False
         #: the last row that was added, and that was confirmed
         self.last = self.confirmed = 0
@@ -151,7 +151,7 @@ class Outbox:
     @property
     def sendable(self) -> int:
         """The last row that may be sent."""
-        return self.last if self._send_early and self._is_recent(self.sent + 1) else self.written
+        return self.last if self.send_early and self._is_recent(self.sent + 1) else self.written
 
     def _is_recent(self, number: int) -> bool:
         return bool(self._recent) and self._recent[0].number <= number

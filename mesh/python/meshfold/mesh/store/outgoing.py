@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import sys
 import threading
+from collections.abc import AsyncGenerator
 from functools import partial
 from typing import Any, Final
 
@@ -14,17 +15,18 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import Fenced, MeshfoldError, TransportTimeout, WiringError
 from meshfold.core.logs import get_logger
 from meshfold.core.model.policy import FlowPolicy
+from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.base.reply import Reply, is_inside
 from meshfold.mesh.live.base import Bridge, Level
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.committer import Committer
-from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.earlier_outboxes import EarlierOutboxes
 from meshfold.mesh.store.entry import EntryHeader
 from meshfold.mesh.store.linger import Linger
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
+from meshfold.mesh.store.row_log import Row
 from meshfold.mesh.store.sealing_queue import SealingQueue
 from meshfold.mesh.store.snapshots import Snapshots
 from meshfold.mesh.store.waiters import Waiter, Waiters
@@ -33,14 +35,12 @@ from meshfold.security import Keyring
 
 __all__ = ("DurableShare",)
 
-#: Batches that are sealed for one transaction, unless it is a cut.
+#: Batches that are sealed for one transaction.
 STAGED_MAX: Final = 8
 #: Seconds that closing waits for the broker. The rest is sent when the route is shared again.
 CLOSE_S: Final = 3.0
 #: The same in a temporary folder, where the rest is lost.
 TEMPORARY_CLOSE_S: Final = 10.0
-#: Bytes by which one cut may exceed the size of the outbox.
-CUT_BYTES_MAX: Final = 256 * 1024 * 1024
 
 _log = get_logger("meshfold.mesh")
 
@@ -67,20 +67,17 @@ class DurableShare(Bridge):
     ) -> None:
         super().__init__(route, scope)
         self._me = me
-        self._keyring = keyring
-        self._refusals = refusals
         self._log = log
         self._committer = committer
         self._live = live
         self.options = options
-        self.in_cut = options.contract == "effectively_once"
         self._storing = self._scope.child("storing")
-        self.writer = RouteWriter(
-            me, self._storing, log, committer, route, options, route.address, in_cut=self.in_cut
-        )
+        self.writer = RouteWriter(me, self._storing, log, committer, route, options, route.address)
         self.staged = self.writer.staged
         self.outbox = self.writer.outbox
         self._sender = self.writer.sender
+        self._holding = asyncio.Lock()
+        self._held: list[Row] = []
         self._envelope = EntryHeader(options.token.number if options.token else 0)
         self._loop_thread: int | None = None
         #: the last events that readers have acknowledged
@@ -101,23 +98,21 @@ class DurableShare(Bridge):
         self._scope.defer(self._close_queue)
         self._scope.defer(self._storing.close)
         self._scope.defer(self._flush)
-        # At once, because the next cut may have results of the first event.
         committer.outputs.append(self)
-        self._storing.spawn_threadsafe("starting", partial(self._begin, earlier))
+        self._storing.spawn_threadsafe("starting", partial(self._begin, earlier, keyring, refusals))
 
     def _on_ready(self) -> None:
         # Called in the publisher's thread.
-        arrived = self._committer.wake if self.in_cut else self._linger.arrived
-        if threading.get_ident() == self._loop_thread:
-            arrived()
-        else:
-            self._scope.call_soon_threadsafe(arrived)
+        if threading.get_ident() != self._loop_thread:
+            self._scope.call_soon_threadsafe(self._linger.arrived)
+        elif not self._holding.locked():
+            self._linger.arrived()
 
     async def _open(self, earlier: EarlierOutboxes) -> None:
         await earlier.hand_over(self.route, self.options)
         await self.outbox.open()
 
-    async def _begin(self, earlier: EarlierOutboxes) -> None:
+    async def _begin(self, earlier: EarlierOutboxes, keyring: Keyring, refusals: Refusals) -> None:
         self._loop_thread = threading.get_ident()
         problem = f"outbox of {self.route.text}"
         while error := await self._storing.attempt("outbox", partial(self._open, earlier), problem=problem):
@@ -128,8 +123,8 @@ class DurableShare(Bridge):
         if self.options.contract == "latest":
             snapshots = self._snapshots = Snapshots(
                 self._me,
-                self._keyring,
-                self._refusals,
+                keyring,
+                refusals,
                 self._log,
                 self.route,
                 self.outbox,
@@ -180,48 +175,63 @@ class DurableShare(Bridge):
         """The number of events that wait to be sealed."""
         return self._queue.tap.pending
 
-    @property
-    def processed_seq(self) -> int:
-        """The number of the last event that the graph has processed."""
-        return self._queue.processed_seq
-
-    @property
-    def lingers(self) -> bool:
-        """Whether its events wait in memory for the route's `delay`."""
-        return self._linger.holds
-
-    def next_stamp(self) -> int:
+    def _next_stamp(self) -> int:
         """Return a timestamp for the next batch. Readers tell the runs of a producer apart by it, so it rises even if the clock is set back."""
         return max(self._me.clock.stamp(), self.outbox.stamp + 1)
 
     def stage(self, events: int, writing: int = 0) -> bool:
         """Seal so many waiting events into `staged`. Return False if that is not possible now."""
         left = events
-        if not left or self._linger.holds:
+        if not left or self._linger.holds or self._holding.locked():
             return True
-        # A cut needs all output up to it, and its rows leave the outbox only after it. So it may exceed the outbox's size.
-        completes_cut = (
-            self.in_cut
-            and bool(self.staged)
-            and self.outbox.size_bytes < self.outbox.limit_bytes + CUT_BYTES_MAX
-        )
-        if not self.outbox.is_open or (self.outbox.is_full and not completes_cut):
+        if not self.outbox.is_open or self.outbox.is_full:
             return False
-        while left > 0 and (
-            self.in_cut
-            or (len(self.staged) < STAGED_MAX + min(writing, STAGED_MAX) and not self.outbox.is_full)
+        while (
+            left > 0 and len(self.staged) < STAGED_MAX + min(writing, STAGED_MAX) and not self.outbox.is_full
         ):
-            stamp = self.next_stamp()
-            as_draft = not self._log.may_seal(self.route, stamp)
-            if as_draft and self.route.shreddable and self._log.policy_sync.hears_voters:
-                # Its keys are on their way, and shredding would not erase the key of a draft.
+            taken = self._seal(left, self.staged)
+            if taken is None:
                 return False
-            taken = self._queue.seal(left, stamp, as_draft=as_draft)
             if not taken:
                 break
             left -= taken
         if writing or self._queue.tap.pending:
             self._committer.wake()
+        return True
+
+    def _seal(self, events_max: int, rows: list[Row]) -> int | None:
+        """Seal one batch, and return the number of its events. None if that has to wait for keys."""
+        stamp = self._next_stamp()
+        as_draft = not self._log.may_seal(self.route, stamp)
+        if as_draft and self.route.shreddable and self._log.policy_sync.hears_voters:
+            # Its keys are on their way, and shredding would not erase the key of a draft.
+            return None
+        return self._queue.seal(events_max, stamp, rows, as_draft=as_draft)
+
+    @contextlib.asynccontextmanager
+    async def holding(self) -> AsyncGenerator[None]:
+        """Keep new events from the disk during a block, which one caller at a time may be in.
+
+        What `seal_held` has sealed is staged at its end, and so is in one transaction. From now on, rows are sent only after they
+        are written.
+        """
+        async with self._holding:
+            self.outbox.send_early = False
+            try:
+                yield
+            finally:
+                self.staged += self._held
+                self._held.clear()
+                self._committer.wake()
+
+    def seal_held(self) -> bool:
+        """Seal all waiting events, even if the outbox is full. Return False if that is not possible now. Only within `holding`."""
+        left = self.pending
+        while left > 0:
+            taken = self._seal(left, self._held) if self.outbox.is_open else None
+            if not taken:
+                return taken is not None
+            left -= taken
         return True
 
     def hurry(self) -> int:
@@ -273,7 +283,7 @@ class DurableShare(Bridge):
     def _when(self, level: Level, seq: int, timeout_s: float | None) -> asyncio.Future[None]:
         outbox = self.outbox
         self.hurry()
-        if not self.in_cut and self._queue.tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
+        if self._queue.tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
             # Nothing is under way, so the disk and the broker both get the event in the next step of the loop.
             self.stage(1)
         return self._waiters.add(level, seq, timeout_s)
@@ -362,7 +372,7 @@ class DurableShare(Bridge):
     def _close_queue(self) -> None:
         self._become_closed()
         lost = self._queue.close()
-        self._committer.remove_output(self, complete=not lost)
+        self._committer.remove_output(self)
         if lost:
             _log.warning("%s was closed with %d events that are not on the disk", self.route.text, lost)
         self._waiters.close()

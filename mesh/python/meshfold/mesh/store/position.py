@@ -165,11 +165,6 @@ class Position(msgspec.Struct, array_like=True):
         """Return whether a batch of a source, sealed at this time, belongs to a run that was read and then forgotten."""
         return source not in self.sources and self.has(source[:8] + EARLIER_RUNS + source[8:16], hlc, hlc)
 
-    def has_forgotten_runs_since(self, source: bytes, hlc: int) -> bool:
-        """Return whether a run of a source's producer that was read and then forgotten has a batch from this time or later."""
-        times = self.sources.get(source[:8] + EARLIER_RUNS + source[8:16])
-        return times is not None and times.last >= hlc
-
     def forget_earlier_runs(self, source: bytes) -> None:
         """Keep the numbers of the newest runs of a source's producer, and of the others only the time that they cover."""
         runs = [(seen.last_hlc, other) for other, seen in self.sources.items() if other[:16] == source[:16]]

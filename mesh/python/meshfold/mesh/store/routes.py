@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -17,6 +16,7 @@ from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import Action
+from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.factory import BridgeFactory
@@ -28,9 +28,8 @@ from meshfold.mesh.protocol.route_rows import OutboxRow
 from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge, Acknowledged
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.store.committer import Committer
-from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.earlier_outboxes import EarlierOutboxes
-from meshfold.mesh.store.history import HistoryRead
+from meshfold.mesh.store.graph_reader import GraphReader, StreamReader
 from meshfold.mesh.store.incoming import DurableRead
 from meshfold.mesh.store.latest import LatestRead
 from meshfold.mesh.store.local_store import LocalStore
@@ -38,7 +37,6 @@ from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ReadOptions, ShareOptions
 from meshfold.mesh.store.outgoing import DurableShare
 from meshfold.mesh.store.payloads import StoredPayloads
-from meshfold.mesh.store.tail import TailRead
 from meshfold.mesh.store.writer import RouteWriter
 from meshfold.security import Identity, Keyring
 
@@ -77,12 +75,8 @@ class DurableRoutes:
         self._live = live
         self.log = log
         self.payloads = payloads
-        self.committer = Committer(
-            me.graph, me.clock, records.problems, scope, LocalStore(me.store.restart_state.database_path)
-        )
+        self.committer = Committer(scope, LocalStore(me.store.restart_state.database_path))
         self.earlier = EarlierOutboxes(me, scope.child("earlier outboxes"), log, self.committer)
-        #: held by the source that publishes, or by whoever pauses all of them
-        self.source_gate = asyncio.Lock()
         self._shares: dict[str, DurableShare] = {}
         self._reads: dict[str, DurableRead] = {}
         self._merges: dict[str, Bridge] = {}
@@ -106,7 +100,7 @@ class DurableRoutes:
         """Share a route, or return its open bridge. See `Node.share`."""
         known = self._shares.get(route.address)
         if known is not None and known.state != "closed":
-            if known.options not in (options, options.in_checkpoints()):
+            if known.options != options:
                 raise _in_use(route, "shared")
             return known
         self.require_folder(route)
@@ -134,10 +128,9 @@ class DurableRoutes:
             beside,
         )
         self._shares[route.address] = bridge
-        self.committer.state.add_publisher(bridge)
         return bridge
 
-    def shared(self, address: str) -> Bridge | None:
+    def shared(self, address: str) -> DurableShare | None:
         """Return the open bridge of a route that is shared durably."""
         known = self._shares.get(address)
         return None if known is None or known.state == "closed" else known
@@ -146,22 +139,22 @@ class DurableRoutes:
         """Read a route into a graph that has only streams. Return None if that is done already. Call it in the node's event loop."""
         key = f"{route.address} for streams"
         known = self._bridges.stored.get(key)
-        if not self._scope.closing and (not isinstance(known, TailRead) or known.is_closing):
-            options = ReadOptions("at_least_once", None, since)
-            bridge = self._bridges.stored[key] = TailRead(
-                self._me, self._records, self._scope, self.log, self.committer, route, options, graph
+        if not self._scope.closing and (not isinstance(known, StreamReader) or known.is_closing):
+            options = ReadOptions("at_least_once", since)
+            bridge = self._bridges.stored[key] = StreamReader(
+                graph, self._me.clock, self._records.refusals, self._scope, self.log, route, options
             )
             bridge.start()
             return bridge
         return None
 
-    def replay(self, scope: Scope, route: Route[Any], graph: Graph) -> TailRead:
+    def replay(self, scope: Scope, route: Route[Any], graph: Graph) -> StreamReader:
         """Read a route from its first stored event into a graph that has one pipeline, until the scope closes."""
-        options = ReadOptions("at_least_once", None, None)
+        options = ReadOptions("at_least_once", None)
         key = f"{route.address} for pipeline {next(self._replays)}"
         scope.defer(partial(self._bridges.stored.pop, key, None))
-        bridge = self._bridges.stored[key] = TailRead(
-            self._me, self._records, self._scope, self.log, self.committer, route, options, graph
+        bridge = self._bridges.stored[key] = StreamReader(
+            graph, self._me.clock, self._records.refusals, self._scope, self.log, route, options
         )
         scope.defer(bridge.close)
         bridge.start()
@@ -169,7 +162,7 @@ class DurableRoutes:
 
     def read_latest(self, scope: Scope, route: Route[Any], graph: Graph) -> Bridge:
         """Read the latest values of a route into a graph of one pipeline, until the scope closes."""
-        options = ReadOptions("latest", None, None)
+        options = ReadOptions("latest", None)
         options.check_fit(route)
         bridge = LatestRead(graph, self._me.clock, self._records.refusals, scope, self.log, route, options)
         bridge.start()
@@ -190,12 +183,12 @@ class DurableRoutes:
             raise _in_use(route, "read")
         self._bridges.require_apart(route, from_store=True)
         self._trust.require(Action.META_READ, route)
-        if options.name is not None:
-            self.require_folder(route)
         bridge = self._bridges.stored[key] = self._reads[key] = (
             LatestRead(me.graph, me.clock, self._records.refusals, self._scope, self.log, route, options)
             if options.contract == "latest"
-            else HistoryRead(me, self._records, self._scope, self.log, self.committer, route, options)
+            else GraphReader(
+                me.graph, me.clock, self._records.refusals, self._scope, self.log, route, options
+            )
         )
         if route.placeholders:
             self._bridges.stored_patterns[key] = bridge

@@ -13,6 +13,7 @@ from meshfold.core.errors import QueueFull, TooLarge
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.store.entry import EntryHeader
 from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.row_log import Row
 from meshfold.mesh.store.writer import RouteWriter
 
 __all__ = ("TAP_EVENTS_MAX", "SealingQueue")
@@ -26,7 +27,7 @@ TAP_EVENTS_MAX: Final = 262_144
 class SealingQueue:
     """The tap of one durable route.
 
-    :param writer: gets the sealed batches as staged rows
+    :param writer: has the outbox of the sealed batches
     :param on_ready: called in the publisher's thread when the queue is no longer empty
     """
 
@@ -61,13 +62,8 @@ class SealingQueue:
         seq = self._published(self._route)
         return seq if seq > self._before_seq else 0
 
-    @property
-    def processed_seq(self) -> int:
-        """The last event that the graph has processed. One that another thread has just published may still wait for its turn."""
-        return self._before_seq + self.counters().offered
-
-    def seal(self, events_max: int, stamp: int, *, as_draft: bool) -> int:
-        """Seal the next batch as `DurableLog.seal` does, and stage it. Return the number of events that were taken."""
+    def seal(self, events_max: int, stamp: int, rows: list[Row], *, as_draft: bool) -> int:
+        """Seal the next batch as `DurableLog.seal` does, and add it to `rows`. Return the number of events that were taken."""
         batch = self.tap.drain(min(events_max, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)
         if batch is None:
             return 0
@@ -77,7 +73,7 @@ class SealingQueue:
             frames = self._log.seal(
                 self._route, batch, stamp, self._envelope, as_draft=as_draft, link=writer.outbox.link
             )
-            writer.staged.append(writer.outbox.add(frames, batch.count, stamp >> 16))
+            rows.append(writer.outbox.add(frames, batch.count, stamp >> 16))
             writer.outbox.stamp = stamp
         except TooLarge:
             self.too_large += batch.count

@@ -14,10 +14,10 @@ from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.logs import get_logger
+from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Declared
 from meshfold.mesh.store.committer import Committer
-from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.entry import EntryHeader, Sealable
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
@@ -39,7 +39,7 @@ class RouteWriter:
 
     :param scope: for this writer alone
     :param key: the name of the outbox in the node's file
-    :param in_cut: whether rows are written only as part of a cut, and sent after it
+    :param send_early: whether a row may be sent while it is being written
     """
 
     pending = 0
@@ -54,7 +54,6 @@ class RouteWriter:
         options: ShareOptions,
         key: str,
         *,
-        in_cut: bool = False,
         send_early: bool = True,
     ) -> None:
         self._me = me
@@ -63,12 +62,11 @@ class RouteWriter:
         self._committer = committer
         self._options = options
         self.route = route
-        self.in_cut = in_cut
         self.staged: list[Row] = []
         #: the events that were queued in this run
         self.events = 0
         rows = log.outboxes.get(committer.store, key, route.addr)
-        self.outbox = Outbox(rows, route, options.outbox_bytes, send_early=send_early and not in_cut)
+        self.outbox = Outbox(rows, route, options.outbox_bytes, send_early=send_early)
         self.sender = OutboxSender(log, route, me.identity.tag, self.outbox, self.declare, self._evict)
 
     async def declare(self) -> Declared:
@@ -78,14 +76,6 @@ class RouteWriter:
 
     def stage(self, events: int, writing: int = 0) -> bool:
         """Do nothing, and return True. The batches of this output are sealed before they are added."""
-        return True
-
-    def hurry(self) -> int:
-        """Return 0, because nothing lingers here."""
-        return 0
-
-    def has_staged(self, seq: int) -> bool:
-        """Return True, because batches are staged when they are added."""
         return True
 
     async def wait_until_written(self) -> None:
@@ -101,9 +91,14 @@ class RouteWriter:
 
     @property
     def can_seal(self) -> bool:
-        """Whether `seal` may be called. Shredding would not erase the key of a draft, so it waits for keys that are on their way."""
-        awaits_key = self.route.shreddable and self._log.policy_sync.hears_voters
-        return not self.outbox.is_full and not (awaits_key and self._log.stamp(self.route) is None)
+        """Whether `seal` may be called."""
+        return not self.outbox.is_full and not self.awaits_key
+
+    @property
+    def awaits_key(self) -> bool:
+        """Whether nothing may be sealed until keys arrive that are on their way. Shredding would not erase the key of a draft."""
+        needs_key = self.route.shreddable and self._log.policy_sync.hears_voters
+        return needs_key and self._log.stamp(self.route) is None
 
     def seal(self, batch: Sealable, header: EntryHeader, schema_id: bytes) -> Row:
         """Add a batch to the outbox, as a draft if there is no key. The caller writes the row, and then sets `Outbox.written`."""

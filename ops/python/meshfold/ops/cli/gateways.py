@@ -57,14 +57,14 @@ def checked_plan(file: Path, surroundings: Surroundings, *, with_sinks: bool = T
 
 def actors_in(file: Path, modules: list[str] | None, config: Path | None) -> Network:
     """Return the actors of a gateway, with its routes as exposed ports."""
-    return checked_plan(file, surroundings_of(config, modules, {}, enforces=False)).declare(Graph(), None)[0]
+    return checked_plan(file, surroundings_of(config, modules, {}, enforces=False)).declare(Graph())[0]
 
 
 def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -> dict[str, Any]:
     """Return what `review` does, and what the gateway `needs`: what to allow, its extras, and the rules of its node."""
     plan = Plan(file, read_file(file), surroundings_of(config, modules, {}, enforces=False))
     with Graph() as graph:
-        net = None if plan.errors else plan.declare(graph, None)[0]
+        net = None if plan.errors else plan.declare(graph)[0]
         findings = findings_of(net)
     used = {end for link in plan.links for end in (link.source, link.sink)}
     used |= {entry.into for entry in plan.document.sources.values()}

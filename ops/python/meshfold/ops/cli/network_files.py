@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import importlib
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from meshfold.core import Graph
-from meshfold.core.actors import Actor, FunctionActor, Network
+from meshfold.core.actors import Actor, Effects, FunctionActor, Network, Placement
 from meshfold.core.actors.catalog import effects_of
 from meshfold.core.actors.files.document import read_network
 from meshfold.core.actors.files.loader import Loader
@@ -19,7 +20,7 @@ from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.base.user_modules import import_user_module
 from meshfold.ops.packs import Packs
 
-__all__ = ("actors_of", "findings_of", "load", "review")
+__all__ = ("actors_of", "findings_of", "load", "reloading", "review")
 
 
 def actors_of(modules: list[str] | None) -> dict[str, Any]:
@@ -59,6 +60,21 @@ def _is_actor(value: object) -> bool:
 def load(file: Path, modules: list[str] | None, **options: Any) -> Network:
     """Load a network with the actors of some modules. Takes the options of `Network.load`."""
     return Network.load(file, actors=actors_of(modules), **options)
+
+
+def reloading(
+    file: Path, modules: list[str] | None, effects: Effects, packs: Packs
+) -> Callable[[Graph, Placement | None], Network]:
+    """Read a file now. Return a function that creates its network in a graph, any number of times."""
+    spec = read_network(read_file(file), syntax_of(file), str(file))
+    loader = Loader(lambda name: Network(Graph(), name, effects=effects), actors_of(modules), packs)
+
+    def create(graph: Graph, placement: Placement | None) -> Network:
+        net = Network(graph, spec.name, effects=effects, placement=placement)
+        loader.declare(net, spec, f"{file}: ")
+        return net
+
+    return create
 
 
 def review(file: Path, modules: list[str] | None, config: Path | None) -> dict[str, Any]:

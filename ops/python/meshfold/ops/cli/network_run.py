@@ -9,20 +9,20 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
-from meshfold.core import Event
-from meshfold.core.actors import Effects, Network
+from meshfold.core import Event, Graph
+from meshfold.core.actors import Effects, Network, Placement
 from meshfold.core.errors import ConfigError, EffectDenied
 from meshfold.core.logs import printable
 from meshfold.core.stores import Keyspace
 from meshfold.mesh.member.config.settings import load_allow_settings
-from meshfold.ops.cli.network_files import load
+from meshfold.ops.cli.network_files import load, reloading
 from meshfold.ops.cli.options import Invocation
 from meshfold.ops.cli.support import put, say
 from meshfold.ops.packs import Packs
@@ -35,6 +35,8 @@ __all__ = ("Where", "run_gateway", "run_network")
 #: Seconds between two looks at signals and reports, and between two samples of `--watch`.
 LOOK_S: Final = 0.1
 WATCH_S: Final = 1.0
+#: Seconds in which the actors on a node have to be restored and started.
+START_S: Final = 60.0
 #: Reports of one look, so that a flood of them does not hide a signal.
 REPORTS_MAX: Final = 2048
 
@@ -92,19 +94,26 @@ def run_network(
     effects = Effects(**msgspec.structs.asdict(allowed))
     options: dict[str, Any] = {"effects": effects, "packs": packs}
     with contextlib.ExitStack() as held, _naming_options():
-        if where.has_node:
-            from meshfold.mesh import NodePlacement
-
-            # Mistakes in the file are found before the node connects.
-            load(file, modules, **options).graph.close()
-            node = held.enter_context(where.open_node())
-            for pack in packs.used_unsigned:
-                node.admin.note_unsigned_pack(pack)
-            options |= {"graph": node.graph, "placement": NodePlacement(node)}
-        if store is not None:
-            options["store"] = held.enter_context(Keyspace(store))
-        net = load(file, modules, **options)
-        return _serve(net, for_s=for_s, once=once, watch=watch, as_json=where.call.as_json)
+        if not where.has_node:
+            if store is not None:
+                options["store"] = held.enter_context(Keyspace(store))
+            net = load(file, modules, **options)
+            return _serve(net, for_s=for_s, once=once, watch=watch, as_json=where.call.as_json)
+        if store is not None or once:
+            raise ConfigError(
+                "on a node, a network has its checkpoints in the folder of that node, and waits for further events",
+                fix="leave out --store and --once, or --node",
+                item="--node",
+            )
+        # Mistakes in the file are found before the node connects.
+        create = reloading(file, modules, effects, packs)
+        checked = create(Graph(), None)
+        checked.graph.close()
+        node = held.enter_context(where.open_node())
+        for pack in packs.used_unsigned:
+            node.admin.note_unsigned_pack(pack)
+        output = _Output(checked, where.call.as_json, shows_values=not watch)
+        return _serve_on_node(node, create, output, for_s)
 
 
 def run_gateway(
@@ -137,38 +146,57 @@ def _naming_options() -> Generator[None]:
 
 def _serve(net: Network, *, for_s: float | None, once: bool, watch: bool, as_json: bool) -> bool:
     """Run a network, drain it and stop it. Return False if events are left, or with `once` if a tick has failed."""
-    output = _Output(net, as_json)
-    if not watch:
-        output.show_values()
+    output = _Output(net, as_json, shows_values=not watch)
+    output.follow(net)
     with net:
-        with contextlib.ExitStack() as held:
-            net.start()
-            # They are undone before the network drains, so that a second signal ends the process.
-            for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-                held.callback(signal.signal, number, signal.signal(number, output.end))
-            if watch:
-                held.enter_context(_watching(net, as_json))
-            end = time.monotonic() + (for_s or math.inf)
-            while not output.ended and time.monotonic() < end:
-                output.show_reports()
-                if once and (output.stuck or net.drain(LOOK_S)):
-                    break
-                time.sleep(LOOK_S)
+        net.start()
+        _wait(output, for_s, lambda: once and (output.stuck or net.drain(LOOK_S)))
         net.close(drain=True)
-    output.show_reports()
-    if net.missed:
-        say(f"{net.missed} reports were not shown")
-    if output.error is not None and not isinstance(output.error, BrokenPipeError):
-        raise output.error
-    return not output.stuck and not (once and net.graph.failures()[0])
+    return output.finish() and not (once and net.graph.failures()[0])
+
+
+def _serve_on_node(
+    node: Node, create: Callable[[Graph, Placement], Network], output: _Output, for_s: float | None
+) -> bool:
+    """Run the part of a node as a consumer with the name of the network. Return False if a failure has stopped an actor."""
+    from meshfold.mesh import NodePlacement
+    from meshfold.mesh.member.work_names import default_name
+
+    def install(graph: Graph) -> None:
+        net = create(graph, NodePlacement(node))
+        output.follow(net)
+        net.start()
+
+    consumer = node.pipeline(default_name(output.net.name))(install)
+    consumer.ready(START_S).result()
+    _wait(output, for_s, lambda: consumer.state == "failed")
+    consumer.ready().result()
+    return output.finish()
+
+
+def _wait(output: _Output, for_s: float | None, is_done: Callable[[], bool]) -> None:
+    """Show what happens until a signal. A second signal ends the process, because the handlers are removed."""
+    with contextlib.ExitStack() as held:
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            held.callback(signal.signal, number, signal.signal(number, output.end))
+        if not output.shows_values:
+            held.enter_context(_watching(output))
+        end = time.monotonic() + (for_s or math.inf)
+        while not output.ended and time.monotonic() < end:
+            output.show_reports()
+            if is_done():
+                break
+            time.sleep(LOOK_S)
 
 
 class _Output:
     """Values go to stdout, and reports to stderr."""
 
-    def __init__(self, net: Network, as_json: bool) -> None:
-        self._net = net
-        self._as_json = as_json
+    def __init__(self, net: Network, as_json: bool, *, shows_values: bool) -> None:
+        #: a consumer creates a new one for each run
+        self.net = net
+        self.shows_values = shows_values
+        self.as_json = as_json
         self.ended = False
         #: whether an actor has stopped, or events were left at the end
         self.stuck = False
@@ -177,8 +205,19 @@ class _Output:
     def end(self, *_: object) -> None:
         self.ended = True
 
-    def show_values(self) -> None:
-        net = self._net
+    def finish(self) -> bool:
+        """Show the last reports. Return False if something is stuck."""
+        self.show_reports()
+        if self.net.missed:
+            say(f"{self.net.missed} reports were not shown")
+        if self.error is not None and not isinstance(self.error, BrokenPipeError):
+            raise self.error
+        return not self.stuck
+
+    def follow(self, net: Network) -> None:
+        self.net = net
+        if not self.shows_values:
+            return
         outputs = {net.route(f"{info.name}.{own}") for info in net.actors() for own in info.outputs}
         for name in net.describe().exposed:
             if net.route(name) in outputs:
@@ -186,7 +225,7 @@ class _Output:
 
     def _value(self, port: str, event: Event[Any]) -> None:
         value = event.route.schema.plain(event.value)
-        if self._as_json:
+        if self.as_json:
             line = json.dumps({"port": port, "id": event.id, "value": value})
         else:
             line = printable(f"{port} {json.dumps(value, ensure_ascii=False)}")
@@ -198,30 +237,30 @@ class _Output:
             self.ended = True
 
     def show_reports(self) -> None:
-        for event in islice(self._net.events(0), REPORTS_MAX):
+        for event in islice(self.net.events(0), REPORTS_MAX):
             self.stuck |= event.kind == "stopped" and bool(event.actor or event.error)
-            who = ".".join(filter(None, (event.actor, event.port))) or self._net.name
+            who = ".".join(filter(None, (event.actor, event.port))) or self.net.name
             say(f"{who} {event.kind}" + (f": {event.error}" if event.error else ""))
 
 
 @contextlib.contextmanager
-def _watching(net: Network, as_json: bool) -> Generator[None]:
+def _watching(output: _Output) -> Generator[None]:
     from meshfold.ops.cli.network_watch import NetworkWatch, screen
     from rich.live import Live
 
-    watch = NetworkWatch(net.name)
+    watch = NetworkWatch(output.net.name)
     over = threading.Event()
 
     def show() -> None:
-        watch.of_graph(net.graph)
-        with contextlib.nullcontext() if as_json else Live(auto_refresh=False) as live:
+        watch.of_graph(output.net.graph)
+        with contextlib.nullcontext() if output.as_json else Live(auto_refresh=False) as live:
             last = False
             while not last:
                 last = over.wait(WATCH_S)
                 if live is None:
-                    put(json.dumps(msgspec.to_builtins(watch.of_graph(net.graph))) + "\n")
+                    put(json.dumps(msgspec.to_builtins(watch.of_graph(output.net.graph))) + "\n")
                 else:
-                    live.update(screen(watch.of_graph(net.graph)), refresh=True)
+                    live.update(screen(watch.of_graph(output.net.graph)), refresh=True)
 
     thread = threading.Thread(target=show, name="meshfold watch")
     thread.start()

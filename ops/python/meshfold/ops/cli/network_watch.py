@@ -18,6 +18,7 @@ from meshfold.core.query import EdgeRow, OperatorRow, Row
 from meshfold.core.query.commands import PAGE_ROWS_MAX
 from meshfold.mesh.protocol.call import Answers, Record
 from meshfold.mesh.protocol.node_queries import GRAPH
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.ops.cli.ask_all import exit_code, unanswered
 from meshfold.ops.cli.options import Invocation
 from meshfold.ops.lookup.answers import not_found, require_answer
@@ -29,6 +30,7 @@ from rich.text import Text
 
 if TYPE_CHECKING:
     from meshfold.mesh.node import Node
+    from meshfold.mesh.node.inspector import Peer
 
 __all__ = ("NetworkWatch", "screen", "watch_mesh")
 
@@ -84,10 +86,14 @@ class NetworkWatch:
 
     async def of_mesh(self, node: Node) -> _Sample:
         """Take a sample of all nodes."""
+
+        async def rows_of(peer: Peer) -> list[Row]:
+            return await wiring_rows(
+                partial(peer.ask, GRAPH), await peer.ask(REPORT, AskReport(elections=False))
+            )
+
         peers = await node.inspector.peers()
-        return self._sample(
-            require_answer(await peers.each(lambda peer: wiring_rows(partial(peer.ask, GRAPH))))
-        )
+        return self._sample(require_answer(await peers.each(rows_of)))
 
     def _sample(self, everyone: Answers[list[Row]]) -> _Sample:
         now = time.monotonic()

@@ -18,6 +18,7 @@ from meshfold.mesh.protocol.lineage import Cause
 from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.links import LINK_SHOW, AskSite
 from meshfold.mesh.protocol.node_queries import GRAPH, REFUSALS, AskGraph, RecentRefusals
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.traces import AskTrace
 from meshfold.ops.console.dead_letters import letter_feed, letters_feed, redrive
 from meshfold.ops.console.exceptions_feed import exceptions_feed
@@ -118,7 +119,8 @@ async def _why(node: Node, event: str) -> AsyncGenerator[Document]:
 
 
 async def _graph(node: Node, name: str) -> Answer:
-    return Answer(await wiring_rows(lambda asked: node.query(GRAPH, asked, node=name)))
+    report = await node.query(REPORT, AskReport(elections=False), node=name)
+    return Answer(await wiring_rows(lambda asked: node.query(GRAPH, asked, node=name), report))
 
 
 #: The changes that a page can ask for. The node that makes one refuses it to a user without the right.

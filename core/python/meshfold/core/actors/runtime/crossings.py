@@ -21,6 +21,12 @@ def crossings(topology: Topology, here: Container[str], streams: StreamPorts) ->
 
     :raises WiringError: if only one end of a connection is placed
     """
+    lossless = {
+        link.source
+        for link in topology.connections.values()
+        if not link.lossy
+        and topology.members[actor_of(link.source)].spec.on != topology.members[actor_of(link.sink)].spec.on
+    }
     for link in topology.connections.values():
         start = actor_of(link.source)
         end = actor_of(link.sink)
@@ -34,9 +40,9 @@ def crossings(topology: Topology, here: Container[str], streams: StreamPorts) ->
             yield Crossing(
                 topology.route(link.source),
                 start in here,
-                link.lossy,
+                link.source not in lossless,
                 link.durable,
-                topology.members[end].spec.on,
+                None if link.lossy else topology.members[end].spec.on,
             )
     for output, readers in readers_of(topology):
         for reader in sorted(readers):

@@ -34,7 +34,6 @@ from meshfold.core.actors.names import actor_of
 from meshfold.core.actors.report import NetworkEvent, Reports
 from meshfold.core.actors.runtime.backlog import Backlog
 from meshfold.core.actors.runtime.crossings import crossings
-from meshfold.core.actors.runtime.initial import InitialProgress
 from meshfold.core.actors.runtime.installed import Host, InstalledActor, Saved
 from meshfold.core.actors.runtime.saved_connection import saved_connection
 from meshfold.core.actors.runtime.spool import Spool
@@ -103,7 +102,6 @@ class Runtime:
         self._saved: dict[object, tuple[str, Saved]] = {}
         self._shared: dict[str, Any] = {}
         self._recovered = False
-        self._initial = InitialProgress(graph)
         #: the thread that starts or edits the network now
         self.changer: int | None = None
         #: whether a change could not be undone
@@ -302,12 +300,6 @@ class Runtime:
         if placement is not None:
             placement.prepare(self._crossings(topology))
         _halt(leaving, timeout)
-        if placement is not None and not members:
-            # A timer must not emit after the states were saved.
-            for actor in leaving:
-                if actor.worker is None:
-                    actor.rest()
-            placement.save()
         if self.store is not None:
             held.enter_context(self.store.lock)
         self.backlog.shut()
@@ -325,8 +317,6 @@ class Runtime:
             self._host.streams.change(topology, members)
 
         between_turns(self._graph, exchange)
-        if placement is not None and members:
-            placement.restore(self._initial)
         if self._hooks is None:
             self._start(late)
         if placement is not None:
@@ -440,8 +430,6 @@ class Runtime:
         for port, values in by_port.items():
             if store is not None:
                 had[port] = 0 if store.is_new(port, values) else len(values)
-            elif self._placement is not None:
-                had[port] = self._initial.follow(port, topology.route(port), values)
         for port, data in initial:
             if had[port]:
                 had[port] -= 1

@@ -1,19 +1,18 @@
 """`DiskCheckpoints`: the checkpoints of a task without failover, in the SQLite file of its node.
 
 They are encrypted rows: a snapshot, and the changes after it. One transaction has a checkpoint and the outbox rows of its outputs.
+The committer shares that transaction with the other consumers, sources and routes of the node.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
-from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError, StoreDamaged
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.outputs import Outputs
@@ -21,7 +20,8 @@ from meshfold.mesh.consumers.checkpoints.records import JournalRecord, JournalSt
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.store import Origin
-from meshfold.mesh.store.local_store import LocalStore, OutboxTotals
+from meshfold.mesh.store.committer import Committer
+from meshfold.mesh.store.local_store import OutboxTotals
 from meshfold.mesh.store.row_log import Row
 from meshfold.security.at_rest import AtRestCipher
 
@@ -33,16 +33,8 @@ CHANGES_BYTES: Final = 256 * 1024
 INPUT_BYTES: Final = 8 * 1024 * 1024
 #: Bytes that are loaded at once.
 LOAD_BYTES: Final = 4 * 1024 * 1024
-#: Seconds between two attempts while the disk fails.
-RETRY_S: Final = 0.2
 
 _RECORD: Final = msgspec.msgpack.Decoder(JournalRecord)
-
-
-class _Transaction(NamedTuple):
-    record: JournalRecord
-    #: those of the outputs, and then that of the record
-    rows: list[Row]
 
 
 class DiskCheckpoints(Checkpoints):
@@ -50,11 +42,8 @@ class DiskCheckpoints(Checkpoints):
 
     is_local = True
 
-    def __init__(
-        self, me: ThisNode, scope: Scope, store: LocalStore, task: TaskName, outputs: Outputs
-    ) -> None:
-        self._scope = scope
-        self._store = store
+    def __init__(self, me: ThisNode, committer: Committer, task: TaskName, outputs: Outputs) -> None:
+        self._committer = committer
         self._task = task
         self._outputs = outputs
         self._key = f"checkpoint of {task.text}"
@@ -65,8 +54,6 @@ class DiskCheckpoints(Checkpoints):
         self._state: JournalState | None = None
         self._snapshot_bytes = 0
         self._changes_bytes = 0
-        #: its rows already have their numbers in the outboxes, so it is repeated until it succeeds
-        self._unwritten: _Transaction | None = None
 
     @property
     def state(self) -> JournalState:
@@ -75,19 +62,19 @@ class DiskCheckpoints(Checkpoints):
         return self._state
 
     async def open(self) -> None:
-        """Load the last checkpoint, or finish the write that the last run has begun.
+        """Load the last checkpoint. It waits for one that an earlier run has passed to the committer.
 
         :raises MeshfoldError: as `LocalStore`
         :raises StoreDamaged: if the checkpoint cannot be decrypted
         """
+        await self._committer.wait_for_writes()
         await self._outputs.open()
         if self._state is None:
             self._state = await self._load()
-        await self._write_patiently()
 
     async def _load(self) -> JournalState:
         state = JournalState()
-        while rows := await self._store.rows(self._key, state.number, LOAD_BYTES):
+        while rows := await self._committer.store.rows(self._key, state.number, LOAD_BYTES):
             for row in rows:
                 data = self._cipher.decrypt(row.frames)
                 if data is None or not state.apply(record := _RECORD.decode(data)):
@@ -129,25 +116,17 @@ class DiskCheckpoints(Checkpoints):
         create = self.state.snapshot if self.wants_snapshot() else self.state.change
         record = create(0, self.state.number + 1, parts, latest)
         data = self._cipher.encrypt(msgspec.msgpack.encode(record))
-        self._unwritten = _Transaction(record, [*rows, Row(self._key, record.number, 0, 0, data)])
-        await self._write_patiently()
+        row = Row(self._key, record.number, 0, 0, data)
+        await self._committer.write([*rows, row], {}, partial(self._written, record, row)).wait()
         if record.kind == "snapshot":
             # After a failure, the next snapshot deletes them.
             with contextlib.suppress(MeshfoldError):
-                await self._store.evict(self._key, OutboxTotals(record.number - 1), before_ms=1)
+                await self._committer.store.evict(self._key, OutboxTotals(record.number - 1), before_ms=1)
 
-    async def _write_patiently(self) -> None:
-        problem = f"the consumer {self._task.work} waits, because its checkpoint is not saved"
-        while self._unwritten is not None:
-            if await self._scope.attempt(self._key, partial(self._write, self._unwritten), problem=problem):
-                await asyncio.sleep(RETRY_S)
-
-    async def _write(self, transaction: _Transaction) -> None:
-        await self._store.write(transaction.rows, {})
-        self._unwritten = None
+    def _written(self, record: JournalRecord, row: Row) -> None:
         self.needs_new_incarnation = False
-        self.state.apply(transaction.record)
-        self._count(transaction.record, transaction.rows[-1])
+        self.state.apply(record)
+        self._count(record, row)
         self._outputs.written()
 
     async def send(
@@ -155,9 +134,3 @@ class DiskCheckpoints(Checkpoints):
     ) -> None:
         """Forward the outputs without an outbox. The outboxes already send what `commit` has written."""
         await self._outputs.forward(outputs, origin)
-
-    async def close(self) -> None:
-        """Finish a write that was interrupted, so that the outboxes agree with the disk."""
-        if self._unwritten is not None:
-            with contextlib.suppress(MeshfoldError):
-                await self._write(self._unwritten)

@@ -12,9 +12,9 @@ from meshfold._native import batch_events
 from meshfold.core import Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import TooLarge, WouldBlock
+from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch
 from meshfold.mesh.store import Origin
-from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.entry import EntryHeader
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.routes import DurableRoutes
@@ -149,9 +149,9 @@ class Outputs:
         """Write the rest to the disk."""
         for writer in self.writers.values():
             if writer in self._committer.outputs:
-                if writer.staged:
+                if writer.outbox.written < writer.outbox.last:
                     await self._committer.commit()
-                self._committer.remove_output(writer, complete=True)
+                self._committer.remove_output(writer)
                 await writer.save()
 
 

@@ -19,6 +19,7 @@ from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch
 from meshfold.core.model.ids import event_id
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.consumers.handlers.handler_state import HandlerState
+from meshfold.mesh.consumers.options import ConsumerOptions
 from meshfold.mesh.consumers.runner import RunContext, incomplete_input
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.live.intake import Intake
@@ -28,7 +29,6 @@ from meshfold.mesh.store import Follower, Position
 from meshfold.mesh.store.accounts import Account, Accounts
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.entry_reader import Lag
-from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.progress import OpenBatch, Progress
 from meshfold.mesh.store.seeking import Seeking
 from meshfold.security import Header
@@ -68,7 +68,7 @@ class HandlerInputs:
         self,
         context: RunContext,
         route: Route[Any],
-        options: ReadOptions,
+        options: ConsumerOptions,
         state: HandlerState,
         dropped: Counter[str],
         owns: Callable[[Event[Any]], bool] | None,
@@ -98,10 +98,12 @@ class HandlerInputs:
         :param exact: False if events behind it may have been delivered
         """
         #: until it has caught up
-        self._start = Position.decode((position or Position(since_ns=self._options.since_ns)).encode())
+        self._start = Position.decode(
+            (position or Position(since_ns=self._options.reading().since_ns)).encode()
+        )
         self._read = Position.decode(self._start.encode())
         self._is_new = position is None
-        self._seeking = Seeking.of(self._options) if position is None else None
+        self._seeking = Seeking.of(self._options.reading()) if position is None else None
         #: whether an earlier run may have delivered the next events
         self.redelivers = not exact
         self.progress = Progress()

@@ -138,7 +138,7 @@ class HandlerRunner(TaskRunner):
         self._inputs: HandlerInputs = HandlerInputs(
             context,
             route,
-            definition.options.reading(),
+            definition.options,
             self._state,
             definition.dropped,
             definition.owns,

@@ -27,6 +27,12 @@ def pipeline_tasks(
     :raises WiringError: if `by` does not fit the inputs or the stages
     """
     wiring = replace(wiring, retry=options.retry or wiring.retry)
+    if wiring.remote_ports and options.failover:
+        raise WiringError(
+            f"the actors of {options.name} are placed on nodes, so it cannot move to another one",
+            fix="leave out failover= and partitions=, or the placement",
+            item="failover",
+        )
     if options.partitions is not None:
         return [
             GraphDefinition(spec) for spec in partitioned_specs(options, wiring, _keys(options, wiring, by))

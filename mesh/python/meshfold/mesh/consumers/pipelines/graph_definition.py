@@ -17,6 +17,7 @@ from meshfold.core.errors import TooLarge
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold.mesh.consumers.pipelines.live_inputs import subscribe
+from meshfold.mesh.consumers.pipelines.reader_window import ReaderWindow
 from meshfold.mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold.mesh.consumers.pipelines.task import TaskSpec
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
@@ -74,6 +75,7 @@ class GraphDefinition(TaskDefinition):
         self.state_bytes = spec.state_bytes
         self.inbox_bytes = spec.inbox_bytes
         self.live_inputs = spec.live_inputs
+        self.remote_ports = spec.remote_ports
         self._last_run = _EndedRun()
         #: of its live inputs, if they outlast its runs
         self._streams: list[EventStream[Any]] | None = None
@@ -129,6 +131,11 @@ class GraphDefinition(TaskDefinition):
             steps = StepRunner(
                 context.scope, context.turns, graph, inputs, self._judge_trial(head, checkpoints)
             )
+            graph.task.windows = [
+                ReaderWindow(context, scope, graph.graph, port.route, *port.window)
+                for port in spec.remote_ports
+                if port.window is not None
+            ]
             await _start(graph, steps, scope)
             error = ""
             try:

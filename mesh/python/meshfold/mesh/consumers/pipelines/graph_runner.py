@@ -11,6 +11,7 @@ from meshfold.core import Graph
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import NotLeader, SchemaMismatch
 from meshfold.core.model.route_finder import RouteFinder
+from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold.mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
@@ -23,9 +24,9 @@ from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
 from meshfold.mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner, report_missed
 from meshfold.mesh.protocol.consumers import CommandResult, ConsumerCommand, QueueDetails, TaskProgress
+from meshfold.mesh.protocol.node_queries import WAITS_FOR_MAX, AskPosition, ReadPosition
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store import Position
-from meshfold.mesh.store.downstream import poll_until
 
 __all__ = ("GraphRunner",)
 
@@ -115,6 +116,10 @@ class GraphRunner(TaskRunner):
                 self._read_all(),
                 self._steps.run_actors(self._actors_changed),
                 self._pace.run(),
+                *(
+                    window.run(self._steps.between_steps, self.task.has_room, self._window_opened)
+                    for window in self.task.windows
+                ),
                 checkpoints.maintain(self._commit_now),
             )
         finally:
@@ -244,6 +249,23 @@ class GraphRunner(TaskRunner):
     def check_room(self) -> None:
         """Continue to read if the task has room again."""
         self._room.set()
+
+    def _window_opened(self) -> None:
+        self._steps.has_news.set()
+        self._wake.set()
+        self.check_room()
+
+    def read_position(self, asked: AskPosition) -> ReadPosition | None:
+        """See `TaskRunner.read_position`."""
+        for port in self.spec.remote_ports:
+            if not port.is_output and port.route.address == asked.route:
+                seen = self.inputs.position().sources.get(port.route.tag + asked.producer + asked.incarnation)
+                full = [] if self.task.has_room() else [own for own in self.task.windows if own.is_full]
+                waits_for = sorted({name for window in full for name in window.waits_for})
+                return ReadPosition(
+                    0 if seen is None else seen.last, self.inputs.caught_up, waits_for[:WAITS_FOR_MAX]
+                )
+        return None
 
     def _over(self) -> NotLeader:
         name = self.spec.name

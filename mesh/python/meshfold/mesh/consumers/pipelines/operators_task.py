@@ -23,7 +23,7 @@ from meshfold._native import (
 from meshfold.core import Event, Graph, ManualClock, Retry, Route
 from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError
-from meshfold.core.kernel.consumer_hooks import ConsumerHooks
+from meshfold.core.kernel.consumer_hooks import ConsumerHooks, RemotePort
 from meshfold.core.kernel.kernel import set_hooks
 from meshfold.core.logs import get_logger
 from meshfold.core.operators.savepoints import Savepoints
@@ -72,6 +72,8 @@ class OperatorWiring:
     #: the inputs without a history. `inputs` has the others
     live_inputs: tuple[Route[Any], ...] = ()
     retry: Retry = DEFAULT_RETRY
+    #: the ports of its networks that are connected to other nodes
+    remote_ports: tuple[RemotePort, ...] = ()
 
     @classmethod
     def of(
@@ -96,11 +98,15 @@ class OperatorWiring:
                 build(graph)
             _refuse_queues(name, graph, hooks)
             actors = TaskActors(graph, hooks, {})
-            inner = frozenset(actors.routes | {r for r in known_routes(graph) if r.addr.plane == "debug"})
+            remote = tuple(dict.fromkeys(hooks.remote_ports))
+            debug = {r for r in known_routes(graph) if r.addr.plane == "debug"}
+            inner = frozenset(actors.routes | debug | {port.route for port in remote})
             public = [r for r in part.output_routes if _is_public(r) and r not in inner]
-            written = tuple(public if outputs is None else outputs)
+            leaving = (port.route for port in remote if port.is_output)
+            written = tuple(dict.fromkeys((*leaving, *(public if outputs is None else outputs))))
             public = [r for r in part.input_routes if _is_public(r) and r not in (*written, *inner)]
-            read = tuple(dict.fromkeys(public if inputs is None else inputs))
+            arriving = (port.route for port in remote if not port.is_output)
+            read = tuple(dict.fromkeys((*arriving, *(public if inputs is None else inputs))))
             live = tuple(r for r in read if not r.has_history)
             inputs = tuple(r for r in read if r.has_history)
             if live and not inputs and not actors.has_sources:
@@ -121,7 +127,19 @@ class OperatorWiring:
                 _sets_key(stage) for operator in graph.operators() for stage in operator.stages
             )
             routes = tuple(known_routes(graph))
-            return cls(build, inputs, written, routes, afresh, None, timed, inner, changes_keys, live)
+            return cls(
+                build,
+                inputs,
+                written,
+                routes,
+                afresh,
+                None,
+                timed,
+                inner,
+                changes_keys,
+                live,
+                remote_ports=remote,
+            )
 
 
 def _sets_key(stage: StageInfo) -> bool:
@@ -173,6 +191,7 @@ def main_spec(options: ConsumerOptions, wiring: OperatorWiring) -> TaskSpec:
         "a pipeline without partitions",
         options.state_bytes,
         live_inputs=wiring.live_inputs,
+        remote_ports=wiring.remote_ports,
         acknowledges=True,
         start=options.reading(),
     )
@@ -235,17 +254,29 @@ class OperatorsTask(Task):
         graph = self._graph
         if self._context.dead.is_full:
             return True
-        if self._actors.initial:
+        if self._next_initial() is not None:
             return False
         inputs = (*self._wiring.inputs, *self._wiring.live_inputs)
-        return not has_busy_operator(graph) or all(room_for(graph, route) for route in inputs)
+        return not self._makes_room() or all(room_for(graph, route) for route in inputs)
+
+    def _makes_room(self) -> bool:
+        """Whether a full input can get room without further events."""
+        return has_busy_operator(self._graph) or any(window.is_full for window in self.windows)
+
+    def _next_initial(self) -> tuple[Route[Any], list[Event[Any]]] | None:
+        """Return an input, and those of its initial events that no reader on another node holds up."""
+        for port, events in self._actors.initial.items():
+            room = room_for(self._graph, port) if self.windows else 0
+            if room or not any(window.is_full for window in self.windows):
+                return port, events[: min(room or EVENTS_MAX, self._results_max)]
+        return None
 
     def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
         """Deliver events of one producer to the operators, in one step. See `StepAttempts`."""
         if self._context.clock.paused_s:
             return 0
         graph = self._graph
-        room = room_for(graph, route) or (1 if has_busy_operator(graph) else len(events))
+        room = room_for(graph, route) or (1 if self._makes_room() else len(events))
         deliver = self._actors.redelivery(events[0])
         count = self._attempts.push("input", route, events[:room], deliver)
         self._counters["read"] += count
@@ -266,7 +297,7 @@ class OperatorsTask(Task):
 
     def has_work(self) -> bool:
         """See `Task.has_work`."""
-        return (has_results(self._graph) or bool(self._actors.initial)) and not self._is_held
+        return (has_results(self._graph) or self._next_initial() is not None) and not self._is_held
 
     def work(self) -> None:
         """Deliver initial events and results of actors, for about as long as a step should take."""
@@ -274,9 +305,9 @@ class OperatorsTask(Task):
         for _ in range(RESULT_STEPS_MAX):
             if not self.has_work() or (begun_s := time.monotonic()) > ends_s:
                 break
-            if self._actors.initial:
-                port, events = next(iter(self._actors.initial.items()))
-                count = self._attempts.push("initial", port, events[: self._results_max])
+            if (initial := self._next_initial()) is not None:
+                port, events = initial
+                count = self._attempts.push("initial", port, events)
                 self._actors.initial_done(port, count)
             else:
                 count = self._attempts.send_results(self._results_max)

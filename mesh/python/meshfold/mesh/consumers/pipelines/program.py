@@ -3,6 +3,7 @@
 Invariants
 - An operator gets only a state that was saved with its name, and with the same stages.
 - A state that does not fit is refused, unless the user has asked to start afresh.
+- An actor that had nothing to lose may be replaced or removed.
 - The state of an operator that this version does not have is kept for a month. So a rollback loses none.
 """
 
@@ -27,6 +28,7 @@ _log = get_logger("meshfold.mesh")
 KEPT_NS: Final = 30 * 86_400 * 10**9
 _OPERATOR: Final = "operator "
 _PROGRAM: Final = "program"
+_EMPTY: Final = "empty actors"
 
 
 class _Known(NamedTuple):
@@ -57,12 +59,13 @@ class SavedOperators:
             if info.inputs
         }
         self._absent: dict[str, bytes] = {}
+        self._empty = msgspec.msgpack.decode(saved[_EMPTY], type=set[str]) if _EMPTY in saved else set[str]()
         earlier = msgspec.msgpack.decode(saved[_PROGRAM], type=dict[str, _Known]) if _PROGRAM in saved else {}
         new = {known.ends: name for name, known in self._known.items() if name not in earlier}
         for part, data in saved.items():
             if part.startswith(_OPERATOR):
                 name = part.removeprefix(_OPERATOR)
-                if not self._restore(name, data) and name in earlier:
+                if not self._restore(name, data) and name in earlier and name not in self._empty:
                     self._keep(name, data, earlier[name], new)
         self._program = msgspec.msgpack.encode(self._known)
 
@@ -71,7 +74,8 @@ class SavedOperators:
         try:
             return self._changes.restore(name, data)
         except (WiringError, SchemaMismatch, DecodeError) as error:
-            self._drop_or_refuse(name, error.what, error)
+            if name not in self._empty:
+                self._drop_or_refuse(name, error.what, error)
             return True
 
     def _keep(self, name: str, data: bytes, known: _Known, new: Mapping[tuple[str, str], str]) -> None:
@@ -94,8 +98,11 @@ class SavedOperators:
             _log.warning("%s starts %s afresh: %s", work, name, why)
             self.dropped += 1
             return
+        is_actor = cause is not None and named_operators(self._graph)[name].label == "actor"
         what = f"{work} cannot continue: {why}"
         fix = "go back to the earlier version, or declare the pipeline with reset_state=True, so that this operator begins empty"
+        if is_actor:
+            fix = "undo the change, or give the actor a new name, with which it begins empty"
         if isinstance(cause, SchemaMismatch):
             fix += "; or, if its sums and keys stay right, accept the old schema with keep_state=True"
             raise SchemaMismatch(what, fix=fix, **cause.fields) from None
@@ -105,4 +112,6 @@ class SavedOperators:
         """Return the parts of the state. Takes and raises what `StateChanges.capture` does."""
         states = self._changes.capture(whole=whole, meanwhile=meanwhile)
         parts = {_OPERATOR + name: data for name, data in states.items()}
+        if self._changes.empty_actors:
+            parts[_EMPTY] = msgspec.msgpack.encode(self._changes.empty_actors)
         return {**self._absent, **parts, _PROGRAM: self._program}

@@ -10,8 +10,10 @@ from typing import Any, Final, Literal, NamedTuple
 
 from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import SchemaMismatch
+from meshfold.core.kernel.consumer_hooks import RemotePort
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold.mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold.mesh.consumers.pipelines.reader_window import ReaderWindow
 from meshfold.mesh.consumers.pipelines.task_clock import TaskClock
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.protocol.consumers import ConsumerKind, QueueDetails
@@ -95,6 +97,8 @@ class Task(ABC):
         self._context = context
         #: when its current or last batch was stored
         self.stored = _NEVER
+        #: of its outputs that wait for a reader on another node
+        self.windows: list[ReaderWindow] = []
 
     @abstractmethod
     def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
@@ -242,6 +246,8 @@ class TaskSpec:
     inbox_bytes: int = 0
     #: the inputs without an offset; see `live_inputs.py`
     live_inputs: tuple[Route[Any], ...] = ()
+    #: the inputs and outputs that connect its actors to other nodes
+    remote_ports: tuple[RemotePort, ...] = ()
     #: whether its checkpoints answer the producers that wait for `until="stored"`
     acknowledges: bool = False
     kind: ConsumerKind = "pipeline"

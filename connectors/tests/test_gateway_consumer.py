@@ -1,0 +1,150 @@
+"""The actors of a gateway are a consumer: it has dead letters, works offline, and takes checkpoints only when it has to."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+import pyarrow.parquet
+import pytest
+from meshfold.connectors import Reading, Readings, Setup
+from meshfold.connectors.gateway.plan import Surroundings
+from meshfold.connectors.gateway.running import Gateway
+from meshfold.core.actors import Effects, actor
+from meshfold.mesh import Node
+from meshfold.mesh.store.local_store import LocalStore
+from meshfold.mesh.store.row_log import Row
+from meshfold.testing import SimulatedMesh
+
+HEAD = """format = "meshfold-network/1"
+name = "line"
+connections = [{ source = "raw", sink = "step.in" }, { source = "step.out", sink = "results" }]
+routes.raw = { address = "gateway/line/raw", schema = "float" }
+routes.results = { address = "gateway/line/results", schema = "float" }
+"""
+
+
+class Counting:
+    """Each second it reads the next number for each of its keys."""
+
+    replays = True
+    reaches = ()
+
+    def __init__(self, keys: int = 1) -> None:
+        self._keys = keys
+        self._last = 0
+
+    async def open(self, setup: Setup) -> None:
+        self._last = int(setup.position or 0)
+
+    async def read(self) -> Readings:
+        await asyncio.sleep(1)
+        self._last += 1
+        readings = [Reading(float(self._last), f"tag-{key}") for key in range(self._keys)]
+        return Readings(readings, b"%d" % self._last)
+
+    async def ack(self) -> None:
+        pass
+
+    async def close(self) -> None:
+        pass
+
+
+@pytest.fixture(autouse=True)
+def _counting(monkeypatch: pytest.MonkeyPatch) -> None:
+    point = metadata.EntryPoint("counting", f"{__name__}:Counting", "")
+    installed = metadata.entry_points
+
+    def entry_points(group: str) -> Any:
+        return metadata.EntryPoints([point]) if group == "meshfold.sources" else installed(group=group)
+
+    monkeypatch.setattr(metadata, "entry_points", entry_points)
+
+
+async def start(mesh: SimulatedMesh, folder: Path, text: str, **actors: object) -> None:
+    async def gateway(node: Node, stop: asyncio.Event) -> None:
+        await Gateway(folder / "line.toml", Surroundings(Effects(files=[folder]), actors)).run(node, stop)
+
+    (folder / "line.toml").write_text(HEAD + text)
+    await mesh.start(("gateway", gateway))
+
+
+async def test_a_dead_letter_of_an_actor_survives_a_restart_and_is_redriven(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    calls = Counter[float]()
+    failing = {3.0}
+
+    @actor
+    def check(in_: float) -> float:
+        calls[in_] += 1
+        if in_ in failing:
+            raise ConnectionError("away")
+        return in_
+
+    simulated_mesh.allow_failures("away|dead letter")
+    text = """
+    retry = 1
+    sources.meter = { use = "counting", into = "raw" }
+    actors.step.use = "check"
+    """
+    await start(simulated_mesh, tmp_path, text, check=check)
+    await simulated_mesh.until(lambda: calls[6.0])
+    failing.clear()
+    await simulated_mesh.restart("gateway")
+    await simulated_mesh.until(lambda: calls[9.0])
+    assert calls[3.0] == 2
+    assert "dead letter" in (await simulated_mesh.command("status", check=False)).out
+    await simulated_mesh.command("consumer redrive line")
+    await simulated_mesh.until(lambda: calls[3.0] == 3)
+
+
+async def test_an_offline_gateway_computes_and_writes_its_parquet_files(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    def written() -> list[float]:
+        tables = [pyarrow.parquet.read_table(file) for file in tmp_path.glob("history/**/*.parquet")]
+        return sorted(value for table in tables for value in table["value"].to_pylist())
+
+    text = """
+    sources.meter = { use = "counting", into = "raw" }
+    actors.step = { use = "compute", config.expression = "value * 10.0", types.out = "float" }
+    sinks.history = { use = "parquet", of = "results", linger = "2s", config.folder = "history" }
+    """
+    await start(simulated_mesh, tmp_path, text)
+    await simulated_mesh.advance(5)
+    simulated_mesh.cut("gateway")
+    await simulated_mesh.advance(10)
+    simulated_mesh.kill("gateway")
+    await simulated_mesh.restart("gateway")
+    before = len(written())
+    await simulated_mesh.advance(20)
+    values = written()
+    assert before >= 10 and len(values) >= before + 10
+    assert values == [10.0 * number for number in range(1, len(values) + 1)]
+
+
+async def test_keys_that_change_each_second_are_not_saved_each_second(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checkpoints: list[int] = []
+    write = LocalStore.write
+
+    def counting_write(store: LocalStore, rows: Sequence[Row], notes: Mapping[str, bytes]) -> Any:
+        checkpoints.extend(len(row.frames) for row in rows if row.route.startswith("checkpoint of line"))
+        return write(store, rows, notes)
+
+    monkeypatch.setattr(LocalStore, "write", counting_write)
+    text = """
+    sources.meter = { use = "counting", into = "raw", config.keys = 1000 }
+    actors.step = { use = "window", config = { width = "1d", aggregate = "mean" } }
+    """
+    await start(simulated_mesh, tmp_path, text)
+    await simulated_mesh.advance(5)
+    checkpoints.clear()
+    await simulated_mesh.advance(60)
+    assert 1 <= len(checkpoints) <= 4 and min(checkpoints) > 10_000

@@ -1,0 +1,21 @@
+"""`poll_until`: waits for a condition that nothing announces, such as one that other threads change."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+__all__ = ("poll_until",)
+
+#: Seconds between two checks. The pause doubles from the first to the second.
+POLL_MIN_S: Final = 0.001
+POLL_MAX_S: Final = 0.1
+
+
+async def poll_until(condition: Callable[[], object]) -> None:
+    """Return when a condition is true."""
+    pause_s = POLL_MIN_S
+    while not condition():
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, POLL_MAX_S)
