@@ -498,7 +498,7 @@ async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -
         ).rows
         assert (await a.why(totals[1].id)).causes[0].node == "hub"
         async with mesh.node("operator") as operator:
-            assert "in task totals/main (now on a)" in next(cause_lines(await operator.why(totals[1].id)))
+            assert "in consumer totals/main on a" in next(cause_lines(await operator.why(totals[1].id)))
         assert [row.work for row in (await a.query(REPORT, AskReport(), node="a")).work] == ["totals"]
         with pytest.raises(WiringError, match="does not run"):
             await hub.query(GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="other/main"), node="a")
