@@ -131,7 +131,7 @@ class TaskConsumer(Supervised, Consumer):
             super(Counter, total).update(supervisor.definition.local_counters())
         return total
 
-    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
+    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """See `Consumer.ready`."""
         return Reply(self._wait_ready(to_seconds(timeout, "timeout")), self._scope.loop)
 

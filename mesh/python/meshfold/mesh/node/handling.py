@@ -90,7 +90,7 @@ class Handler(Consumer, Generic[Argument, Result]):
         """See `Consumer.tasks`."""
         return list(getattr(self._run, "tasks", list)())
 
-    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
+    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Wait until the handler gets events, or with failover until a node runs it. Takes and raises what `Consumer.ready` does."""
         return self._reply(self._wait_ready(to_seconds(timeout, "timeout")))
 

@@ -111,7 +111,7 @@ class _SharedConsumer(Supervised, Consumer):
     def tasks(self) -> list[TaskStatus]:
         return [] if self._run is None else self._run.tasks()
 
-    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
+    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:  # pyright: ignore[reportIncompatibleMethodOverride]
         return Reply(self._wait_ready(to_seconds(timeout, "timeout")), self._loop)
 
     async def _wait_ready(self, timeout_s: float) -> Self:

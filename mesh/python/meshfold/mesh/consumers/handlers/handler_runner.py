@@ -250,7 +250,7 @@ class HandlerRunner(TaskRunner):
         for event in read.events:
             reason = (
                 read.unusable
-                or (verdicts and verdicts.get(event.id))
+                or (verdicts.get(event.id) if verdicts else "")
                 or self._why_unusable(event, is_converted)
             )
             if reason:

@@ -79,7 +79,7 @@ class WorkQueue(Consumer, Generic[T]):
         """See `Consumer.tasks`."""
         return [] if self._hosted is None else self._hosted.tasks()
 
-    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
+    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """See `Consumer.ready`."""
         return Reply(self._wait_ready(to_seconds(timeout, "timeout")), self._scope.loop)
 
