@@ -1,4 +1,4 @@
-//! Lists of events that keep their ids but need not be consecutive: the share of a partition, or the jobs of a worker.
+//! Lists of events that keep their ids but need not be consecutive: dead letters, or the jobs of a worker.
 //!
 //! A packed list is, for each event, `length u32 | the body of a log record`.
 
@@ -187,38 +187,55 @@ pub(crate) fn push_events(
     Ok(refused)
 }
 
-/// Split events by the hash of their keys. Return (count, packed events) of each partition. Events without a key are
-/// left out.
+fn compile_key(py: Python<'_>, form: &str) -> PyResult<Expr> {
+    Expr::compile(&serde_json::from_str(form).unwrap_or_default())
+        .map_err(|why| error(py, "WiringError", &why.0, "", ("item", "by")))
+}
+
+fn key_by(by: &Expr, codec: Codec, event: &Inner) -> Option<Arc<str>> {
+    let item = Item::enter(event, Value::decode(codec, event.payload.as_ref(), 0), 0);
+    by.eval(&item).ok().and_then(|value| value.key())
+}
+
+/// Return the key that the expression `by` gives for each event, whose values have the schema kind `kind`.
+#[pyfunction]
+pub(crate) fn expression_keys(
+    py: Python<'_>,
+    events: Vec<PyRef<'_, Event>>,
+    kind: &str,
+    by: &str,
+) -> PyResult<Vec<Option<String>>> {
+    let by = compile_key(py, by)?;
+    let codec = Codec::named(kind);
+    let keys = events.iter().map(|event| key_by(&by, codec, &event.inner));
+    Ok(keys.map(|key| key.as_deref().map(str::to_owned)).collect())
+}
+
+/// Split events by the hash of their keys. Return the events of each partition, and then those that have no key.
 ///
 /// The keys are `keys`, else the values of the expression `by` for values of the schema kind `kind`, else the events' own.
 #[pyfunction]
-pub(crate) fn partition_events(
-    py: Python<'_>,
-    events: Vec<PyRef<'_, Event>>,
+pub(crate) fn split_by_key<'py>(
+    py: Python<'py>,
+    events: Vec<Bound<'py, Event>>,
     partitions: std::num::NonZeroUsize,
     kind: &str,
     by: Option<&str>,
     keys: Option<Vec<Option<String>>>,
-) -> PyResult<Vec<(usize, Vec<u8>)>> {
-    let compile = |text| Expr::compile(&serde_json::from_str(text).unwrap_or_default());
-    let by = by.map(compile).transpose();
-    let by = by.map_err(|why| error(py, "WiringError", &why.0, "", ("item", "by")))?;
+) -> PyResult<Vec<Vec<Bound<'py, Event>>>> {
+    let by = by.map(|form| compile_key(py, form)).transpose()?;
     let codec = Codec::named(kind);
-    let mut parts = vec![(0, Vec::new()); partitions.get()];
-    for (at, event) in events.iter().map(|event| &event.inner).enumerate() {
-        let key = match (&keys, &by) {
-            (Some(keys), _) => keys.get(at).and_then(Option::as_deref).map(Arc::from),
-            (None, Some(by)) => {
-                let item = Item::enter(event, Value::decode(codec, event.payload.as_ref(), 0), 0);
-                by.eval(&item).ok().and_then(|value| value.key())
-            }
-            (None, None) => event.key.clone(),
+    let count = partitions.get();
+    let owner = |key: Option<&str>| key.map_or(count, |key| partition_of(key, count));
+    let mut parts = vec![Vec::new(); count + 1];
+    for (at, object) in events.into_iter().enumerate() {
+        let event = &object.get().inner;
+        let partition = match (&keys, &by) {
+            (Some(keys), _) => owner(keys.get(at).and_then(Option::as_deref)),
+            (None, Some(by)) => owner(key_by(by, codec, event).as_deref()),
+            (None, None) => owner(event.key.as_deref()),
         };
-        if let Some(key) = key {
-            let (count, packed) = &mut parts[partition_of(&key, partitions.get())];
-            *count += 1;
-            append(packed, event);
-        }
+        parts[partition].push(object);
     }
     Ok(parts)
 }

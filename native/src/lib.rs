@@ -86,8 +86,8 @@ mod _native {
     use crate::event::Event;
     #[pymodule_export]
     use crate::event_lists::{
-        batch_events, guard_batch, join_batches, move_batch, pack_events, partition_events,
-        push_events, slice_batch, unpack_events, with_payload,
+        batch_events, expression_keys, guard_batch, join_batches, move_batch, pack_events,
+        push_events, slice_batch, split_by_key, unpack_events, with_payload,
     };
     #[pymodule_export]
     use crate::event_time::{end_input, tell_progress, wants_progress};

@@ -180,13 +180,14 @@ async def test_a_rewind_and_a_reset_empty_the_state_and_a_skip_keeps_it(
     await plant.has([1, 3, 1, 3, 13, 1, 3, 13])
 
 
-async def test_the_lag_of_partitions_is_counted_in_events(plant: Plant) -> None:
+async def test_the_lag_of_a_partition_has_the_events_of_all_keys_behind_its_offset(plant: Plant) -> None:
     build = doubling(sleeping(lambda number: 0.5))
     await plant.workers(lambda node: node.pipeline("sums", by=int, partitions=2)(build))
     await plant.store(range(100))
     await plant.mesh.advance(5)
     rows = (await plant.mesh.command("consumer ls --json")).json["consumers"]
-    assert 96 <= sum(row["lag"] for row in rows) + len(plant.results) <= 104 and len(plant.results) < 50
+    assert 10 < len(plant.results) < 50
+    assert [abs(row["lag"] + len(plant.results) - 100) < 15 for row in rows] == [True, True]
     plant.mesh.kill("w1")
 
 

@@ -21,12 +21,13 @@ from meshfold.core import (
     value,
 )
 from meshfold.core.errors import WiringError
+from meshfold.mesh.base.partition_key import Key
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import JournalRecord, JournalState
 from meshfold.mesh.consumers.failover.placement import place
 from meshfold.mesh.consumers.options import ConsumerOptions
-from meshfold.mesh.consumers.pipelines.operators_task import Build, OperatorWiring, main_spec
-from meshfold.mesh.consumers.pipelines.shuffle import Key, partitioned_specs
+from meshfold.mesh.consumers.partitions.keys import Partitioner
+from meshfold.mesh.consumers.pipelines.operators_task import Build, OperatorWiring, pipeline_spec
 from meshfold.mesh.consumers.pipelines.task import TaskSpec
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
 from meshfold.mesh.consumers.queues.queue_task import QueueTask, queue_spec
@@ -76,7 +77,7 @@ class Host:
 
     def take_over(self) -> None:
         head = TaskHead.of(self.spec, self.parts, self.clock.now()[0])
-        self.graph = TaskGraph(self.spec, head, InMemory(self.journal), self.clock, lambda task: {})
+        self.graph = TaskGraph(self.spec, head, InMemory(self.journal), self.clock)
 
     def commit(self, after_s: float = 0.0) -> None:
         self.clock.advance(after_s)
@@ -96,7 +97,9 @@ class Host:
 
 
 def singleton(build: Build) -> TaskSpec:
-    return main_spec(ConsumerOptions.of("test", state_bytes=1 << 20), OperatorWiring.of("test", build, None))
+    return pipeline_spec(
+        ConsumerOptions.of("test", state_bytes=1 << 20), OperatorWiring.of("test", build, None)
+    )
 
 
 def test_a_record_after_a_later_claim_does_not_count() -> None:
@@ -180,21 +183,13 @@ def test_a_new_version_keeps_saved_values_although_its_routes_have_another_order
 
 
 def test_a_key_has_the_same_partition_however_it_is_computed() -> None:
-    wiring = OperatorWiring.of("test", lambda graph: graph.connect(NUMBERS, TOTALS), None)
     source = Graph()
     events = [source.publish(NUMBERS, at, key=str(at)) for at in range(-20, 20)]
     ways: list[Key] = [None, value, int, str]
-    inboxes = set()
-    for by in ways:
-        host = Host(
-            partitioned_specs(
-                ConsumerOptions.of("test", partitions=4, state_bytes=1 << 20), wiring, {NUMBERS: by}
-            )[0]
-        )
-        host.graph.task.take(NUMBERS, events)
-        host.commit()
-        inboxes.add(tuple(one.value for (one,) in host.out.values()))
-    assert len(inboxes) == 1
+    options = ConsumerOptions.of("test", partitions=4)
+    partitioners = [Partitioner(options, [NUMBERS], {NUMBERS: by}) for by in ways]
+    (partitions,) = {tuple(map(one.partition_of, events)) for one in partitioners}
+    assert set(partitions) == {0, 1, 2, 3}
 
 
 def test_wiring_that_would_lose_events_is_refused() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -158,33 +157,6 @@ async def test_the_number_of_partitions_changes_only_afresh(plant: Plant) -> Non
     await plant.store(range(6))
     await plant.has(([1] * 6 + [2] * 6) * 2)
     await plant.is_well()
-
-
-@pytest.mark.parametrize(("before", "after"), [(3, 1), (1, 3)])
-async def test_no_event_is_lost_or_overtaken_when_the_partitions_change(
-    plant: Plant, before: int, after: int
-) -> None:
-    def slowly(number: int) -> int:
-        time.sleep(0.2)
-        return number
-
-    def version(partitions: int, **options: Any) -> Callable[[Any], object]:
-        return lambda node: node.pipeline(
-            "sums", by=lambda number: number % 5, partitions=partitions, **options
-        )(doubling(slowly))
-
-    await plant.workers(version(before), version(before))
-    await plant.store(range(60))
-    await plant.mesh.until(lambda: plant.results)
-    await plant.deploy(version(after, reset_state=True), "w1")
-    await plant.mesh.advance(1)
-    await plant.deploy(version(after, reset_state=True), "w2")
-    assert len(plant.results) < 60
-    await plant.store(range(60, 70))
-    await plant.mesh.until(lambda: len(plant.results) >= 70, within=60)
-    await plant.is_well()
-    by_key = sorted(plant.results, key=lambda result: result // 2 % 5)
-    assert by_key == [2 * number for key in range(5) for number in range(key, 70, 5)]
 
 
 async def test_old_and_new_versions_of_partitions_run_side_by_side(plant: Plant) -> None:

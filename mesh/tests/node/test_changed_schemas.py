@@ -343,13 +343,9 @@ async def test_state_is_refused_after_a_change_with_a_mapper(simulated_mesh: Sim
     assert len(seen) == 1
 
 
-@pytest.mark.parametrize(("first", "second"), [("left", "right"), ("right", "left")])
-async def test_events_between_partitions_are_converted(
-    simulated_mesh: SimulatedMesh, first: str, second: str
+async def test_partitions_of_two_versions_get_events_in_their_own_schemas(
+    simulated_mesh: SimulatedMesh,
 ) -> None:
-    """The names decide which node runs the shuffle. An old partition leaves a newer shuffle's events to the new node."""
-    simulated_mesh.allow_failures("Order v1 does not read Order v2")
-
     async def run_on(name: str, schema: Schema[Any]) -> Node:
         def build(graph: Graph) -> None:
             graph.pipe(orders(schema)).map(lambda order: f"{order.amount} in v{schema.version}").into(SEEN)
@@ -362,11 +358,11 @@ async def test_events_between_partitions_are_converted(
 
     shop, billing = await simulated_mesh.start("shop", "billing")
     await store(shop, orders(CENTS), [Order(500)])
-    await run_on(first, CENTS)
+    await run_on("old", CENTS)
     seen = collect(billing, SEEN)
     billing.read(SEEN, since="first")
     await simulated_mesh.until(lambda: seen)
-    await run_on(second, EUROS)
+    await run_on("new", EUROS)
     await simulated_mesh.advance("30s")
     for key in range(16):
         shop.graph.publish(orders(CENTS), Order(500), key=str(key))

@@ -226,7 +226,7 @@ def matrix(readers: Sequence[Reader], *cheap: tuple[Reader, int, int]) -> list[A
 @pytest.mark.parametrize(
     ("reader", "bytes_per_s", "entry_bytes"),
     matrix(
-        (handler, four_handlers, observer, stream, pipe, sink, history, singleton),
+        (handler, four_handlers, observer, stream, pipe, sink, history, singleton, partitions),
         (handler, MBIT_16, 64 * KIB),
         (handler, KBIT_256, 4 * KIB),
     ),
@@ -234,14 +234,15 @@ def matrix(readers: Sequence[Reader], *cheap: tuple[Reader, int, int]) -> list[A
 async def test_a_reader_with_a_backlog_uses_most_of_a_slow_connection(
     office: Office, record_property: Record, reader: Reader, bytes_per_s: int, entry_bytes: int
 ) -> None:
-    # A singleton loses its first lease, and begins with small steps.
-    seconds = {KBIT_256: 90 if reader is singleton else 30, MBIT_2: 16, MBIT_16: 8}[bytes_per_s]
+    has_commits = reader in (singleton, partitions)
+    # Such a consumer loses its first lease, and begins with small steps.
+    seconds = {KBIT_256: 90 if has_commits else 30, MBIT_2: 16, MBIT_16: 8}[bytes_per_s]
     await office.store(seconds * bytes_per_s, entry_bytes, BLOBS if reader is four_handlers else BLOBS[:1])
     with office.connection(bytes_per_s):
         office.read(reader)
         await office.has_all(3 * seconds)
-    # A singleton reads back its commits, too.
-    useful_bytes = office.received_bytes if reader is singleton else office.sent_bytes
+    # It reads back its commits, too.
+    useful_bytes = office.received_bytes if has_commits else office.sent_bytes
     assert useful_bytes < 1.5 * office.sent_bytes
     utilisation = useful_bytes / office.elapsed_s / bytes_per_s
     record_property("utilisation", round(utilisation, 2))
@@ -249,11 +250,11 @@ async def test_a_reader_with_a_backlog_uses_most_of_a_slow_connection(
     assert not losses(office.mesh)
 
 
-@pytest.mark.parametrize(("reader", "bytes_per_s", "entry_bytes"), matrix((partitions, queue)))
-async def test_work_that_stores_its_inputs_again_gets_through_a_backlog(
+@pytest.mark.parametrize(("reader", "bytes_per_s", "entry_bytes"), matrix((queue,)))
+async def test_a_queue_that_stores_its_inputs_again_gets_through_a_backlog(
     office: Office, record_property: Record, reader: Reader, bytes_per_s: int, entry_bytes: int
 ) -> None:
-    """An event crosses the connection in a commit and in an inbox as well, and one commit is in flight at a time."""
+    """An event crosses the connection in a commit as well, and one commit is in flight at a time."""
     await office.store(8 * bytes_per_s if bytes_per_s == KBIT_256 else 3 * bytes_per_s, entry_bytes)
     with office.connection(bytes_per_s):
         office.read(reader)

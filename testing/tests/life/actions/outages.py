@@ -12,8 +12,6 @@ from testing.tests.life.plant import BROKER, Plant
 
 #: Seconds that a server loses if it syncs less often than the voters save a checkpoint.
 LONG_S: Final = 10.0
-#: Seconds within which running work has found the loss, and has written a snapshot.
-REPAIR_S: Final = 10.0
 
 
 async def _restart_offline(plant: Plant, dice: Random, name: str) -> None:
@@ -34,13 +32,10 @@ async def line_pc_restarts_offline(plant: Plant, dice: Random) -> None:
 
 
 async def power_cut(plant: Plant, dice: Random) -> None:
-    """The server, the voters and the gateways share a host, whose server syncs only every few seconds.
-
-    The workers keep running until they have stored their commits again. The manual promises nothing for commits whose node is away.
-    """
+    """The server, the voters and the gateways share a host, whose server syncs only every few seconds."""
     mesh = plant.mesh
     host = (BROKER, *plant.voters, *plant.gateways)
-    async with plant.claim(*host, *plant.workers):
+    async with plant.claim(*host):
         is_long = dice.random() < 0.2
         await mesh.advance(dice.uniform(0, 5) + LONG_S * is_long)
         # At worst, the server loses a reading that has its attestation, and that came after the voters' last checkpoint.
@@ -54,5 +49,3 @@ async def power_cut(plant: Plant, dice: Random) -> None:
             await a_moment(plant, dice)
             for name in host:
                 mesh.launch(name)
-        if plant.workers:
-            await mesh.advance(REPAIR_S)

@@ -64,7 +64,7 @@ async def rollback_of_a_new_output(plant: Plant, dice: Random) -> None:
 
 
 async def new_input(plant: Plant, dice: Random) -> None:
-    """The workers are upgraded one by one, so a partition may have an input that its shuffle lacks."""
+    """The workers are upgraded one by one, so some partitions have an input that others lack."""
     for worker in dice.sample(plant.workers, len(plant.workers)):
         await burst(plant, dice, 20)
         await plant.deploy(worker, totals_join=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from meshfold.core import Address
@@ -84,7 +84,7 @@ class ConsumerAdmin:
 
     def _require_control(self, sender: Identity, runner: TaskRunner, action: str) -> None:
         task = runner.definition
-        routes = [route.address for route in task.sources]
+        routes = [route.address for route in task.inputs]
         failover = not runner.checkpoints.is_local
         require_consumer_control(self._book, sender, task.name.work, routes, action, failover=failover)
 
@@ -105,23 +105,26 @@ class ConsumerAdmin:
     ) -> RunningTask:
         task = runner.definition
         if not may_list_consumer(
-            self._book, sender, task.name.work, [route.address for route in task.sources]
+            self._book, sender, task.name.work, [route.address for route in task.inputs]
         ):
-            for route in task.sources:
+            for route in task.inputs:
                 self._book.require(sender.tag, Action.META_READ, route.addr)
         letters: list[Letter] = []
         if is_first and (asked.letters or asked.event):
             # The workers of a queue see its jobs anyway.
             if task.kind != "queue" or asked.event:
                 self._require_control(sender, runner, "see the dead letters of")
-            letters = runner.dead.find([asked.event] if asked.event else None)[-(asked.letters or 1) :]
+            letters = runner.dead.find([asked.event] if asked.event else None)
+            if runner.totals.hidden_letters(runner.dead.shared_events) == runner.dead.shared_events:
+                letters = [letter for letter in letters if not letter.is_shared]
+            letters = letters[-(asked.letters or 1) :]
         return RunningTask(
             name=task.name.work,
             task=task.name.task,
             node=self._node,
             failover=not runner.checkpoints.is_local,
             progress=runner.progress(runner.position()),
-            counters=dict(runner.counters),
+            counters=runner.totals.counters(runner.counters),
             letters=[self._row(sender, runner, letter, with_value=bool(asked.event)) for letter in letters],
             queue=runner.queue_details(),
         )
@@ -176,8 +179,17 @@ class ConsumerAdmin:
                 changed = runner.redrive(letters) if asked.action == "redrive" else runner.discard(letters)
                 events = sum(letter.events for letter in changed)
                 commands.request = asked.request
-                commands.letters = ChangedLetters(len(changed), events, len(letters) - len(changed))
-                route = next((source.addr.short for source in runner.definition.sources), "")
+                commands.letters = _changed_letters(letters, changed)
+                route = next((source.addr.short for source in runner.definition.inputs), "")
                 self._audit.note(sender.name, asked.action, route, True, f"{events} events of {asked.name}")
             answer = commands.letters
         return answer
+
+
+def _changed_letters(found: Sequence[Letter], changed: Sequence[Letter]) -> ChangedLetters:
+    def count(*, is_shared: bool) -> tuple[int, int, int]:
+        done = [letter for letter in changed if letter.is_shared == is_shared]
+        unusable = sum(letter.is_shared == is_shared for letter in found) - len(done)
+        return len(done), sum(letter.events for letter in done), unusable
+
+    return ChangedLetters(*count(is_shared=False), shared=count(is_shared=True))

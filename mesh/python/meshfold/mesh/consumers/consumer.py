@@ -50,8 +50,8 @@ class Consumer(ABC):
         """What it has done, as of its last checkpoint. They survive restarts and takeovers.
 
         A pipeline has the events that it has `read` and `published`. If there are any, it also has: attempts that `failed`; events
-        that were `missed` in the store, `recovered` later, `refused` as invalid, `late` for their window, `skipped` by an operator,
-        or had `no_key`; dead letters that were `redriven` or `discarded`; `lost_commits`; and `states_dropped` by `reset_state`.
+        that were `missed` in the store, `recovered` later, `refused` as invalid, `late` for their window, or `skipped` by an operator;
+        dead letters that were `redriven` or `discarded`; `lost_commits`; and `states_dropped` by `reset_state`.
         """
 
     @property

@@ -61,6 +61,8 @@ class Letter(msgspec.Struct, array_like=True, frozen=True):
     #: its event and the key of its schema; empty if there is nothing to deliver again
     packed: bytes = b""
     schema: bytes = b""
+    #: whether each partition has it, because the partition of its event is not known
+    is_shared: bool = False
 
     @property
     def size_bytes(self) -> int:
@@ -112,8 +114,9 @@ class DeadLetters:
         self._highest: dict[tuple[bytes, bytes], int] = {}
         self._number = 0
         self._size_bytes = 0
-        #: the events in all letters
+        #: the events in all letters, and in the shared ones
         self.events = 0
+        self.shared_events = 0
         self._unsaved = _Changes()
         self._load(saved.get(_PART, b""))
         #: the size of the part in the last checkpoint
@@ -146,9 +149,14 @@ class DeadLetters:
             self._saved_bytes += len(data)
             if not data or self._saved_bytes <= self._size_bytes * 3 // 2:
                 return {_PART: Increment(data)}
-        data = _Changes(self._schemas, list(self._letters.values()), list(self._redriven)).encode()
-        self._saved_bytes = len(data)
-        return {_PART: data}
+        parts = self.whole_parts()
+        self._saved_bytes = len(parts[_PART])
+        return parts
+
+    def whole_parts(self) -> dict[str, bytes]:
+        """Return its part of a checkpoint, without increments."""
+        changes = _Changes(self._schemas, list(self._letters.values()), list(self._redriven))
+        return {_PART: changes.encode()} if self._letters else {}
 
     @property
     def has_unsaved_letters(self) -> bool:
@@ -178,14 +186,23 @@ class DeadLetters:
     # Adding
 
     def add(
-        self, event: Event[Any], description: bytes, reason: str, *, attempts: int = 0, group: str = ""
+        self,
+        event: Event[Any],
+        description: bytes,
+        reason: str,
+        *,
+        attempts: int = 0,
+        group: str = "",
+        is_shared: bool = False,
     ) -> None:
         """Keep an event with the description of its schema."""
         fits = self._keeps_large_payloads or event.payload_size <= self._bytes_max // 4
         letter = self._new_letter(event.id, group, event.route.address, 1, attempts, reason)
         packed = pack_events([event if fits else redact(event)])
         schema = hashlib.sha256(description).digest()[:8]
-        self._keep(msgspec.structs.replace(letter, packed=packed, schema=schema), description)
+        self._keep(
+            msgspec.structs.replace(letter, packed=packed, schema=schema, is_shared=is_shared), description
+        )
 
     def add_without_event(
         self, letter_id: str, route: Route[Any], reason: str, *, events: int = 1, attempts: int = 0
@@ -193,12 +210,20 @@ class DeadLetters:
         """Keep a letter that cannot be redriven. `letter_id` has at most 64 characters."""
         self._keep(self._new_letter(letter_id, "", route.address, events, attempts, reason), b"")
 
-    def add_undecodable(self, batch: Batch, reason: str) -> None:
+    def add_undecodable(self, batch: Batch, reason: str, *, is_shared: bool = False) -> None:
         """Keep one letter for the new events of a batch that cannot be decoded."""
         first = event_id(
             batch.producer, batch.incarnation, batch.route.addr.tag, batch.first_seq + batch.seen
         )
-        self.add_without_event(first, batch.route, reason, events=batch.count - batch.seen)
+        letter = self._new_letter(first, "", batch.route.address, batch.count - batch.seen, 0, reason)
+        self._keep(msgspec.structs.replace(letter, is_shared=is_shared), b"")
+
+    def copy(self, other: DeadLetters, letter: Letter) -> None:
+        """Keep a letter of another store, unless this one has one for its event."""
+        if letter.id not in self._by_id:
+            self._keep(msgspec.structs.replace(letter, number=self._number + 1), other.description_of(letter))
+            if letter.number in other._redriven:
+                self.redrive([self._letters[self._number]])
 
     def _new_letter(
         self, letter_id: str, group: str, address: str, events: int, attempts: int, reason: str
@@ -217,6 +242,7 @@ class DeadLetters:
         self._by_id.setdefault(letter.id, {})[letter.group] = letter
         self._size_bytes += letter.size_bytes
         self.events += letter.events
+        self.shared_events += letter.events * letter.is_shared
         self._unsaved.added.append(letter)
         if letter.packed:
             self._uses[letter.schema] += 1
@@ -283,7 +309,7 @@ class DeadLetters:
                 self._forget(letter)
 
     def remove_those_of(self, events: Sequence[Event[Any]]) -> None:
-        """Remove the letters of events that are read again after a rewind. They are consecutive events of one producer."""
+        """Remove the letters of events that are read again after a rewind. They are events of one producer, in order."""
         if events and events[0].seq <= self._highest.get((events[0].producer, events[0].incarnation), -1):
             self.remove(self.find([event.id for event in events]))
 
@@ -298,6 +324,7 @@ class DeadLetters:
                 del self._by_id[letter.id]
         self._size_bytes -= letter.size_bytes
         self.events -= letter.events
+        self.shared_events -= letter.events * letter.is_shared
         if letter.packed:
             self._uses[letter.schema] -= 1
             if not self._uses[letter.schema]:

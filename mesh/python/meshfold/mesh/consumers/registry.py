@@ -28,7 +28,6 @@ COUNTERS: Final = (
     "missed",
     "recovered",
     "refused",
-    "no_key",
     "late",
     "expired",
     "lost_commits",
@@ -99,12 +98,13 @@ class ConsumerRegistry:
 
 def _row(runner: TaskRunner) -> TaskRow:
     task = runner.definition
+    counters = runner.totals.counters(runner.counters)
     return TaskRow(
         route=(task.inputs[0] if task.inputs and runner.checkpoints.is_local else task.name.journal).text,
         work=task.name.work,
         task=task.name.task,
         kind=task.kind,
         failover=not runner.checkpoints.is_local,
-        counters={what: runner.counters.get(what, 0) for what in COUNTERS},
-        gauges=runner.gauges(),
+        counters={what: counters.get(what, 0) for what in COUNTERS},
+        gauges=runner.gauges() | {"dead_letters": runner.dead_events()},
     )

@@ -7,17 +7,20 @@ Nouns
 
 from __future__ import annotations
 
+import copy
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from meshfold.core import Event, Graph, Route
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import WiringError
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.commands import AppliedCommands
 from meshfold.mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold.mesh.consumers.partitions.keys import Partitioner
+from meshfold.mesh.consumers.partitions.local_partitions import LocalPartitions
+from meshfold.mesh.consumers.partitions.totals import Totals
 from meshfold.mesh.consumers.turns import Turns
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
@@ -29,7 +32,7 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store import DurableLog, Position
 from meshfold.mesh.store.routes import DurableRoutes
 
-__all__ = ("AskReader", "RunContext", "TaskDefinition", "TaskRunner", "incomplete_input", "report_missed")
+__all__ = ("AskReader", "NewOffset", "RunContext", "TaskDefinition", "TaskRunner", "report_missed")
 
 AskReader = Callable[[str, AskPosition], Awaitable[ReadPosition | None]]
 
@@ -47,8 +50,17 @@ class RunContext(NamedTuple):
     ask_reader: AskReader
     #: for their problems
     scope: Scope
-    #: returns the last reported counters of another task of the consumer; none while it does not run
+    #: returns the last reported counters of another task of the consumer
     counters_of: Callable[[str], Mapping[str, int]]
+    #: None if the consumer has no partitions
+    partitions: LocalPartitions | None
+
+
+class NewOffset(NamedTuple):
+    """Where a task continues with other keys."""
+
+    #: None is the beginning of a new consumer
+    position: Position | None
 
 
 class TaskDefinition(ABC):
@@ -61,8 +73,11 @@ class TaskDefinition(ABC):
     outputs: tuple[Route[Any], ...]
     #: the limit for one checkpoint at the broker, with its outputs
     state_bytes: int
-    #: the size of its inbox; 0 if it has none
-    inbox_bytes: int = 0
+    #: that of its consumer, if it is a partition
+    partitioner: Partitioner | None = None
+    #: whether it has a state besides its offset and dead letters, and whether that may be dropped if its keys change
+    has_state = False
+    resets_state = False
 
     @abstractmethod
     def open(self, context: RunContext, checkpoints: Checkpoints) -> AbstractAsyncContextManager[TaskRunner]:
@@ -76,18 +91,30 @@ class TaskDefinition(ABC):
         """Called once, when a task without failover is declared. Its first run follows soon."""
         return
 
-    @property
-    def sources(self) -> tuple[Route[Any], ...]:
-        """The durable routes whose events it gets, also through another task. The rights to see and control it follow from them."""
-        return self.inputs
-
     def local_counters(self) -> dict[str, Any]:
         """Return what `Consumer.counters` has of this process only."""
         return {}
 
-    def with_idle_partition(self) -> Sequence[TaskDefinition] | None:
-        """Return all tasks of its consumer with one more partition, which an earlier version may have had."""
-        return None
+    # For a `Handover`
+
+    def renamed(self, task: str) -> Self:
+        """Return another task of its consumer, only for the following methods."""
+        other = copy.copy(self)
+        other.name = TaskName(self.name.work, task)
+        return other
+
+    @abstractmethod
+    def offset(self, saved: Mapping[str, bytes]) -> Position | None:
+        """Return the offset in the parts of a checkpoint, with their increments. None if it has none. Raises as `open`."""
+
+    @abstractmethod
+    async def hand_over(
+        self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
+    ) -> dict[str, bytes]:
+        """Send the outputs of the last checkpoint. Return the parts that the next one has to replace. Raises as `open`.
+
+        :param offset: with this, return all parts of a task without state and dead letters
+        """
 
 
 class TaskRunner(ABC):
@@ -97,6 +124,8 @@ class TaskRunner(ABC):
     checkpoints: Checkpoints
     #: as of the last checkpoint
     counters: dict[str, int]
+    #: its part in the counts of its consumer
+    totals: Totals
     #: seconds that a closing consumer waits for `flush`
     flush_s = 2.0
 
@@ -126,10 +155,6 @@ class TaskRunner(ABC):
     def read_position(self, asked: AskPosition) -> ReadPosition | None:
         """Return how far it has read a route, if that connects an actor on another node to one of its own."""
         return None
-
-    def check_room(self) -> None:
-        """Continue to read, if the task has waited for another one."""
-        return
 
     # Commands
 
@@ -187,6 +212,10 @@ class TaskRunner(ABC):
         """Return the newest event that it has read, if it keeps that outside a graph."""
         return None
 
+    def dead_events(self) -> int:
+        """Return the events in its dead letters, without those that another partition shows."""
+        return self.dead.events - self.totals.hidden_letters(self.dead.shared_events)
+
     @abstractmethod
     def gauges(self) -> dict[str, int]:
         """Return its present values for the metrics."""
@@ -203,17 +232,8 @@ class TaskRunner(ABC):
 def report_missed(context: RunContext, name: TaskName) -> None:
     """Warn that a task has missed further events."""
     context.records.problems.report(
-        f"missed {name.text}",
-        f"events expired or were lost before {name.text} had read them (this is shown until the node restarts)",
+        f"missed {name.work}",
+        f"events expired or were lost before {name.work} had read them (this is shown until the node restarts)",
         fix="`meshfold consumer ls` counts them; keep more, or read sooner",
         severity="warning",
-    )
-
-
-def incomplete_input(route: Route[Any]) -> WiringError:
-    """Return the error for an input that is declared with `keep=`, but stored as `latest`."""
-    return WiringError(
-        f"{route.text} keeps only its latest values, but a consumer needs every event",
-        fix="declare the route in the same way everywhere",
-        item=route.text,
     )

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Self
 
-from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.durations import Duration, to_seconds
@@ -17,6 +16,7 @@ from meshfold.mesh.base.supervised import Supervised
 from meshfold.mesh.consumers.checkpoints.outputs import Outputs
 from meshfold.mesh.consumers.consumer import Consumer
 from meshfold.mesh.consumers.options import ConsumerOptions
+from meshfold.mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold.mesh.consumers.registration import Registration
 from meshfold.mesh.consumers.runner import AskReader, RunContext, TaskDefinition, TaskRunner
 from meshfold.mesh.consumers.supervisor import TaskSupervisor
@@ -60,9 +60,8 @@ class TaskConsumer(Supervised, Consumer):
         self.kind = tasks[0].kind
         self.options = options
         self._host = host
-        inboxes = {task.name.inbox for task in tasks}
-        self._inputs = _each_once((task.inputs for task in tasks), but=inboxes)
-        self._outputs = _each_once((task.outputs for task in tasks), but=inboxes)
+        self._inputs = tasks[0].inputs
+        self._outputs = tasks[0].outputs
         self._require_grants()
         host.durable.require_folder((*self._inputs, *self._outputs, tasks[0].name.journal)[0])
         super().__init__(scope, f"the consumer {self.name}")
@@ -70,6 +69,11 @@ class TaskConsumer(Supervised, Consumer):
             host.me.graph, host.durable, self._scope, self.name, self._outputs, send_early=options.failover
         )
         self._scope.defer(self._report_end)
+        running = self._scope.child("tasks")
+        partitions = None
+        if (partitioner := tasks[0].partitioner) is not None:
+            reject = host.records.refusals.reject
+            partitions = LocalPartitions(running, host.durable.log, partitioner, reject, host.me.clock.now_ms)
         self._context = RunContext(
             host.me,
             host.records,
@@ -78,8 +82,9 @@ class TaskConsumer(Supervised, Consumer):
             host.voters,
             host.turns,
             host.ask_reader,
-            self._scope.child("tasks"),
+            running,
             self._counters_of,
+            partitions,
         )
         self._scope.defer(self._flush)
         self._scope.defer(self._become_closed)
@@ -90,7 +95,8 @@ class TaskConsumer(Supervised, Consumer):
         """By the name of the task."""
 
     def _counters_of(self, task: str) -> Mapping[str, int]:
-        return next((status.counters for status in self.tasks() if status.name == task), {})
+        """See `RunContext.counters_of`."""
+        return {}
 
     def _require_grants(self) -> None:
         for route in self._inputs:
@@ -126,9 +132,9 @@ class TaskConsumer(Supervised, Consumer):
         total = Counter[str]()
         for task in self.tasks():
             total.update(task.counters)
-        for supervisor in self._supervisors.values():
-            # They replace values, and not all are numbers.
-            super(Counter, total).update(supervisor.definition.local_counters())
+        local = [supervisor.definition.local_counters() for supervisor in self._supervisors.values()]
+        # They replace values, and not all are numbers.
+        super(Counter, total).update(_sum_of(local))
         return total
 
     def ready(self, timeout: Duration = 15.0) -> Reply[Self]:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -153,5 +159,11 @@ class TaskConsumer(Supervised, Consumer):
         self._context.scope.close_soon()
 
 
-def _each_once(groups: Iterable[Iterable[Route[Any]]], *, but: set[Route[Any]]) -> list[Route[Any]]:
-    return list(dict.fromkeys(route for group in groups for route in group if route not in but))
+def _sum_of(counters: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Add up numbers, also in nested mappings. A flag is set if all are."""
+    total: dict[str, Any] = {}
+    for name in dict.fromkeys(name for part in counters for name in part):
+        values = [part[name] for part in counters if name in part]
+        add = {dict: _sum_of, bool: all}.get(type(values[0]), sum)
+        total[name] = add(values)
+    return total

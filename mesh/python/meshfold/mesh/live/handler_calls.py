@@ -111,10 +111,13 @@ class HandlerCalls(Generic[T]):
             self._changed.clear()
             await self._changed.wait()
 
-    def add(self, event: Event[Any], ticket: T) -> None:
-        """Let the handler have an event, after the earlier ones of its key."""
+    def add(self, event: Event[Any], ticket: T, key: str | None = None) -> None:
+        """Let the handler have an event, after the earlier ones of its key.
+
+        :param key: None is that of the event
+        """
         self.waiting += 1
-        self._lanes.add(event, ticket, self._scope.loop.time())
+        self._lanes.add(event, ticket, self._scope.loop.time(), key)
         self._changed.set()
         self._add_worker()
 

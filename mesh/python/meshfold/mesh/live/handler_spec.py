@@ -13,6 +13,7 @@ from meshfold.core.concurrency.async_functions import is_async
 from meshfold.core.durations import Duration, to_seconds
 from meshfold.core.errors import WiringError
 from meshfold.core.model.failure_policy import plain_retry
+from meshfold.mesh.base.partition_key import Key
 
 __all__ = ("HandlerSpec",)
 
@@ -36,6 +37,8 @@ class HandlerSpec:
     #: the longest list that it takes; None if it takes one event
     batch: int | None
     linger_s: float
+    #: the key for its partitions
+    by: Key = None
 
     @classmethod
     def of(
@@ -46,6 +49,7 @@ class HandlerSpec:
         retry: Retry | None,
         batch: int | None,
         linger: Duration | None,
+        by: Key = None,
     ) -> HandlerSpec:
         """Check the arguments of `Node.on`.
 
@@ -69,6 +73,7 @@ class HandlerSpec:
             None if retry is None else plain_retry(retry),
             batch,
             _seconds(linger),
+            by,
         )
 
 

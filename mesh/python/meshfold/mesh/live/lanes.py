@@ -62,10 +62,11 @@ class Lanes(Generic[T]):
         """The event that `take` would begin with."""
         return self._free[0][1][0] if self._free else None
 
-    def add(self, event: Event[Any], ticket: T, now_s: float) -> None:
+    def add(self, event: Event[Any], ticket: T, now_s: float, by: str | None = None) -> None:
         """Add an event at the end of its lane."""
         self._added += 1
-        key = self._added if event.key is None and not self._keyless_in_order else event.key
+        given = event.key if by is None else by
+        key = self._added if given is None and not self._keyless_in_order else given
         lane = self._lanes.get(key)
         if lane is None:
             lane = self._lanes[key] = deque()

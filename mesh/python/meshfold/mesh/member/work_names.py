@@ -27,7 +27,7 @@ __all__ = (
     "work_pattern",
 )
 
-#: The addresses of all journals and inboxes begin with this.
+#: The addresses of all journals begin with this.
 JOURNALS: Final = "state.internal.work."
 _PREFIX: Final = "work/"
 
@@ -71,11 +71,6 @@ class TaskName(NamedTuple):
     def journal(self) -> Route[bytes]:
         """The route with the state of the task."""
         return Route.parse(_address(self.work, self.task, "state").text, schema=Schema.bytes("journal"))
-
-    @property
-    def inbox(self) -> Route[bytes]:
-        """The route on which a partition gets its events."""
-        return Route.parse(_address(self.work, self.task, "event").text, schema=Schema.bytes("shuffle"))
 
 
 def _address(work: str, task: str, variant: str) -> Address:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from meshfold.core.flow.mailbox import DeliveryMode, OrderingPolicy
     from meshfold.mesh.consumers.consumer import Consumer
     from meshfold.mesh.consumers.options import ConsumerOptions, Since
-    from meshfold.mesh.consumers.pipelines.definitions import PartitionBy
+    from meshfold.mesh.consumers.partitions.keys import PartitionBy
     from meshfold.mesh.consumers.pipelines.graph_definition import GraphDefinition
     from meshfold.mesh.consumers.pipelines.join import MeshJoinPlan
     from meshfold.mesh.consumers.pipelines.operators_task import Build
@@ -70,8 +70,9 @@ class DeclaresWork(Everyday):
             this node, with checkpoints on its disk
         :param partitions: split the keys into 1 to 64 partitions, which are spread over the declaring nodes. It implies `failover`.
             Events with the same key reach the same partition, in order. To change the number, pass `reset_state=True`
-        :param by: the key for `partitions`: an expression, or a function of the value that returns a text or an int. None: the key
-            of the event. With several inputs, a mapping from each partitioned input to its key; every partition gets all events of
+        :param by: the key for `partitions`: an expression, or a function of the value that returns a text or an int, the same on
+            each node. If it gives none, the event is a dead letter. None: the key of the event; those without one share a partition.
+            With several inputs, a mapping from each partitioned input to its key; every partition gets all events of
             the other inputs
         :param outputs: the routes to publish to the mesh. None: all that its operators write, except those of the layer `internal`
         :param lease: with failover, the time after which another node takes over from one that has failed, from 0.2 to 60 seconds

@@ -31,6 +31,7 @@ from meshfold.mesh.live import Bridge
 from meshfold.mesh.node.declaring import Declares
 
 if TYPE_CHECKING:
+    from meshfold.mesh.base.partition_key import Key
     from meshfold.mesh.consumers.options import ConsumerOptions
     from meshfold.mesh.live.handler_spec import HandlerSpec
     from meshfold.mesh.node.session import Session
@@ -120,6 +121,8 @@ class _Options(TypedDict, total=False):
     name: str | None
     since: Literal["first", "last"] | int | datetime | None
     failover: bool
+    partitions: int | None
+    by: Key
     lease: Duration
 
 
@@ -153,6 +156,8 @@ class HandlesEvents(Declares):
         name: str | None = None,
         since: Literal["first", "last"] | int | datetime | None = None,
         failover: bool = False,
+        partitions: int | None = None,
+        by: Key = None,
         lease: Duration = LEASE_S,
     ) -> _OnDecorator[Any, Any]:
         """Decorate a function that handles the events of a route. It works before and after the node is entered.
@@ -178,30 +183,44 @@ class HandlesEvents(Declares):
             route, so that one function can handle several. A handler with a new name has no offset
         :param since: where it begins without an offset, as for `pipeline`
         :param failover: run it on one of the nodes that declare this name, with its offset and dead letters at the broker
+        :param partitions: split the keys into 1 to 64 partitions, which are spread over the nodes that declare this name. It implies
+            `failover`. Each has its own offset, dead letters and `concurrency`. A new number applies when all nodes declare it
+        :param by: the key for `partitions` and for the order of events, as for `pipeline`
         :param lease: with failover, as for `pipeline`
-        :raises WiringError: if an option is invalid, `since` or `failover` is given for a route without `keep`, the function is a
+        :raises WiringError: if an option is invalid, `since`, `failover` or `partitions` is given for a route without `keep`, the function is a
             generator or does not take one argument, or this node has a consumer with this name
         :raises GrantDenied: if this node holds no grant with META_READ on the route. Without PAYLOAD_OPEN the handler waits. With
             failover it needs that, and a role that `runs` the name
         """
         from meshfold.mesh.live.handler_spec import HandlerSpec
 
-        if not check_route(r).has_history and (since is not None or failover):
-            option = "failover" if failover else "since"
+        if not check_route(r).has_history and (since is not None or failover or partitions is not None):
+            option = "partitions" if partitions is not None else "failover" if failover else "since"
             raise WiringError(
                 f"{r.text} does not store its events, so {option}= does not apply",
                 fix='declare the route with keep="7d"',
                 item=option,
             )
+        if by is not None and partitions is None:
+            raise WiringError(
+                f"the handler of {r.text} has no partitions", fix="pass partitions=, or remove by=", item="by"
+            )
 
         def decorate(function: Callable[[Argument], Result]) -> Handler[Argument, Result]:
-            spec = HandlerSpec.of(function, _name_of(function, name, r), concurrency, retry, batch, linger)
+            spec = HandlerSpec.of(
+                function, _name_of(function, name, r), concurrency, retry, batch, linger, by
+            )
             options = None
             if r.has_history:
                 from meshfold.mesh.consumers.options import ConsumerOptions
 
                 options = ConsumerOptions.of(
-                    spec.name, retry=spec.retry, since=since, failover=failover, lease=lease
+                    spec.name,
+                    retry=spec.retry,
+                    since=since,
+                    failover=failover,
+                    partitions=partitions,
+                    lease=lease,
                 )
             run = self._declare(
                 f"the handler {spec.name}", lambda session: self._run_handler(session, r, spec, options)

@@ -109,8 +109,8 @@ class Pipes:
         """Run the tasks of a pipeline or a queue. Raises as `Node.pipeline`."""
         from meshfold.mesh.consumers.pipelines.read_time import is_read_time
 
-        inputs = [route for task in tasks for route in task.live_inputs if not is_read_time(route)]
-        outputs = [route for task in tasks for route in task.outputs if route != task.name.inbox]
+        inputs = [route for route in tasks[0].live_inputs if not is_read_time(route)]
+        outputs = tasks[0].outputs
         for route in inputs:
             if route.latest:
                 self._trust.require(Action.META_READ, route)

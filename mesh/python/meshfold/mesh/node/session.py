@@ -460,9 +460,9 @@ class Session:
         :param options: None for a live route, and for latest values
         """
         if options is not None:
-            from meshfold.mesh.consumers.handlers.handler_runner import HandlerDefinition
+            from meshfold.mesh.consumers.handlers.handler_runner import handler_tasks
 
-            return self.start_handler(HandlerDefinition(options, route, spec))
+            return self.start_handler(*handler_tasks(options, route, spec))
 
         from meshfold.mesh.node.live_handler import LiveHandler
         from meshfold.mesh.store.options import ReadOptions
@@ -475,9 +475,9 @@ class Session:
         self.trust.require(Action.META_READ, route)
         return LiveHandler(self.me.graph, self.records.recorder, self._stages.handlers, route, spec, read)
 
-    def start_handler(self, task: HandlerDefinition) -> Consumer:
+    def start_handler(self, task: HandlerDefinition, *others: HandlerDefinition) -> Consumer:
         """Start a handler of a durable route, or a sink. Raises as `Node.on`."""
-        consumer = self.failover.consumers.start(task.options, [task])
+        consumer = self.failover.consumers.start(task.options, [task, *others])
         self.presence.hints.consuming(task.route)
         self.check_durability("reads", task.route, lambda: consumer.state == "closed")
         return consumer

@@ -24,6 +24,7 @@ __all__ = (
     "CONSUMER_REGISTER",
     "CONSUMER_SHOW",
     "CONSUMER_SYNC",
+    "CONSUMER_TASKS",
     "LETTERS_SHOWN_MAX",
     "TASKS_SHOWN_MAX",
     "ChangeLetters",
@@ -44,6 +45,7 @@ __all__ = (
     "RunningTask",
     "RunningTasks",
     "SeekAction",
+    "SetTasks",
     "ShowTasks",
     "SubmitCommand",
     "SyncTask",
@@ -108,7 +110,7 @@ class CommandResult(Record, frozen=True):
 class TaskProgress(Record, frozen=True):
     """How far a task has come."""
 
-    #: the events that it has read or missed. A task that another one feeds knows no numbers
+    #: the events that it has read or missed, also those of other partitions
     inputs: _Inputs
     #: those of them that are not done, such as the jobs in a queue
     queued: Count = 0
@@ -117,9 +119,6 @@ class TaskProgress(Record, frozen=True):
     dead: Count = 0
     #: whether it has read all that is stored
     caught_up: bool = False
-    #: the events that it has ever sent to other tasks, by their names; and that it has read, if another task feeds it
-    sent: Annotated[dict[_Task, Count], msgspec.Meta(max_length=64)] = {}
-    received: Count | None = None
     #: the last command in its checkpoint
     command: CommandResult = CommandResult()
 
@@ -134,6 +133,15 @@ class RegisterTask(ChangeRequest, frozen=True):
     token: Count
     #: a `TaskProgress` as MessagePack, so that a later version may add fields
     progress: Annotated[bytes, msgspec.Meta(max_length=96 * 1024)]
+
+
+class SetTasks(ChangeRequest, frozen=True):
+    """The query `consumer_tasks`: a consumer with failover has only these tasks from now on. Each gets the command that waits."""
+
+    name: ElectionName
+    tasks: Annotated[list[_Task], msgspec.Meta(min_length=1, max_length=64)]
+    #: of a lease that the sender holds; higher than those of all earlier runs
+    token: Count
 
 
 class PendingCommand(Record, frozen=True):
@@ -184,7 +192,7 @@ class ConsumerName(ChangeRequest, frozen=True):
 
 
 class SubmitCommand(ChangeRequest, frozen=True):
-    """The query `consumer_command`, for each task that reads the inputs. It is refused while another command waits."""
+    """The query `consumer_command`, for each task of a consumer. It is refused while another command waits."""
 
     consumer: ConsumerName
     id: _Id
@@ -293,12 +301,23 @@ class ChangedLetters(Record, frozen=True):
     letters: Count = 0
     events: Count = 0
     unusable: Count = 0
+    #: the same three numbers for the letters that each partition has. The others leave them out
+    shared: tuple[Count, Count, Count] = (0, 0, 0)
 
 
 CONSUMER_REGISTER: Final = Call(
     "consumer_register",
     RegisterTask,
     PendingCommand,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+CONSUMER_TASKS: Final = Call(
+    "consumer_tasks",
+    SetTasks,
+    Nothing,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,

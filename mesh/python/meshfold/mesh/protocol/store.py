@@ -44,6 +44,7 @@ __all__ = (
     "SIZE_BYTES_MIN",
     "Acknowledge",
     "Acknowledged",
+    "AcknowledgingPartitions",
     "Anchor",
     "AskGeneration",
     "AskSchema",
@@ -463,6 +464,14 @@ class StoreSummary(Record, frozen=True):
     away: tuple[str, ...] = ()
 
 
+class AcknowledgingPartitions(Record, frozen=True):
+    """Some partitions of a consumer. It has an event only when all of its partitions have."""
+
+    consumer: Annotated[str, msgspec.Meta(max_length=128)]
+    total: Annotated[int, msgspec.Meta(ge=1, le=64)]
+    numbers: Annotated[list[Annotated[int, msgspec.Meta(ge=0, lt=64)]], msgspec.Meta(max_length=64)]
+
+
 class Acknowledge(ChangeRequest, frozen=True):
     """The query `durable_acknowledge`, to a producer: the sender has its events up to a number."""
 
@@ -473,6 +482,8 @@ class Acknowledge(ChangeRequest, frozen=True):
     level: Literal["read", "stored", "replicated"]
     #: the timestamp of a snapshot, if `seq` counts its parts instead. A link cannot see which events they replace
     snapshot: int = 0
+    #: those that have the events, if the sender's consumer has partitions
+    partitions: AcknowledgingPartitions | None = None
 
 
 class Acknowledged(Record, frozen=True):

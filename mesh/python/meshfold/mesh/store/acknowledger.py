@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import compress
 from typing import Any, Final, NamedTuple
 
@@ -11,8 +11,9 @@ from meshfold.core import Route
 from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.member.route_claims import parse_address
+from meshfold.mesh.protocol.store import AcknowledgingPartitions
 from meshfold.mesh.store.log import DurableLog
-from meshfold.mesh.store.position import Position
+from meshfold.mesh.store.position import Position, Seen
 
 __all__ = ("Acknowledger",)
 
@@ -36,6 +37,7 @@ class _Producer(NamedTuple):
 class _Mark(NamedTuple):
     incarnation: bytes
     seq: int
+    partitions: AcknowledgingPartitions | None
 
 
 class Acknowledger:
@@ -51,11 +53,17 @@ class Acknowledger:
         self._on_awaited = on_awaited
         self._route = route
         self._saved = Position()
+        self._others: Sequence[Position] = ()
+        self._partitions: AcknowledgingPartitions | None = None
         self._was_saved = asyncio.Event()
 
-    def saved(self, position: Position) -> None:
-        """Note that a position is on the disk."""
+    def saved(
+        self, position: Position, *others: Position, partitions: AcknowledgingPartitions | None = None
+    ) -> None:
+        """Note that a position is saved, or one for each of some partitions."""
         self._saved = position
+        self._others = others
+        self._partitions = partitions
         self._was_saved.set()
 
     async def run(self) -> None:
@@ -87,10 +95,14 @@ class Acknowledger:
             }
         return {
             _Producer(routes.get(source[:8], self._route.address), source[8:16]): _Mark(
-                source[16:], seen.gapless
+                source[16:], seq, self._partitions
             )
             for source, seen in sources[-ACKNOWLEDGED_MAX * max(1, len(routes)) :]
-            if seen.gapless
+            if (
+                seq := min(
+                    [seen.gapless, *(other.sources.get(source, Seen()).gapless for other in self._others)]
+                )
+            )
         }
 
     async def _tell(self, producer: _Producer, mark: _Mark) -> bool:
@@ -99,7 +111,9 @@ class Acknowledger:
             route = route.at(parse_address(producer.address))
         try:
             if self._on_awaited is None:
-                await self._log.acknowledge(route, producer.tag, mark.incarnation, mark.seq, "stored")
+                await self._log.acknowledge(
+                    route, producer.tag, mark.incarnation, mark.seq, "stored", partitions=mark.partitions
+                )
             elif await self._log.acknowledge(route, producer.tag, mark.incarnation, mark.seq, "read"):
                 self._on_awaited()
         except MeshfoldError:

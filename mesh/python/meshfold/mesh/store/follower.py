@@ -193,6 +193,8 @@ class Follower:
 
     def __init__(self, broker: MeshBatches, merged: MergedBatches | None = None) -> None:
         self._batches = merged or broker
+        #: whether it also reads the outboxes of its node
+        self.reads_outboxes = merged is not None
         #: With own rows, only look at it: the follower opens it by itself.
         self.entries = broker.entries
         self.numbering = broker.numbering
@@ -207,6 +209,20 @@ class Follower:
         Without a broker it is also true at the end of this node's outboxes, if no other writer of the routes is known.
         """
         return self._batches.caught_up
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether it has caught up, and nothing has arrived since."""
+        return self.caught_up and not self.entries.has_more
+
+    @property
+    def unreadable(self) -> int:
+        """The events that it has passed because this node gets no key for them."""
+        return self.numbering.unreadable
+
+    def unseen(self, route: Route[Any]) -> int:
+        """See `MissingEvents.unseen`."""
+        return self.missing.unseen(route)
 
     @property
     def read_until_s(self) -> float | None:

@@ -44,6 +44,7 @@ from meshfold.mesh.protocol.store import (
     DURABLE_STATE,
     DURABLE_TRIM,
     Acknowledge,
+    AcknowledgingPartitions,
     Anchor,
     AskGeneration,
     AskState,
@@ -497,7 +498,7 @@ class DurableLog:
     async def trim(
         self, route: Route[Any], before_seq: int, generation: str | None = None, mark: int = 0
     ) -> bool:
-        """Remove the entries of a `latest` route, journal or inbox before a number. Return False, and remove none, if the broker has lost data.
+        """Remove the entries of a `latest` route or a journal before a number. Return False, and remove none, if the broker has lost data.
 
         :param generation: the one that the number is from; None takes that of the last declaration
         :param mark: see `RouteState.mark`
@@ -518,15 +519,16 @@ class DurableLog:
         seq: int,
         level: Literal["read", "stored", "replicated"],
         snapshot: int = 0,
+        partitions: AcknowledgingPartitions | None = None,
     ) -> bool:
         """Tell a producer that its events up to a number have reached a level. Nothing happens if it is not a node.
 
-        :param snapshot: see `Acknowledge`
+        :param snapshot, partitions: see `Acknowledge`
         :returns: `Acknowledged.is_awaited`
         :raises TransportTimeout: if it does not answer
         """
         identity = self._trust.directory.lookup(producer)
-        query = Acknowledge(route.address, incarnation, seq, level, snapshot)
+        query = Acknowledge(route.address, incarnation, seq, level, snapshot, partitions)
         take = self._local.on_acknowledged
         if producer == self._me.identity.tag and level != "replicated" and take is not None:
             return take(query)

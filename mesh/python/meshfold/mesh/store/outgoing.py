@@ -20,6 +20,8 @@ from meshfold.mesh.base.reply import Reply, is_inside
 from meshfold.mesh.live.base import Bridge, Level
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.protocol.store import AcknowledgingPartitions
+from meshfold.mesh.store.acknowledgements import Acknowledgements
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.earlier_outboxes import EarlierOutboxes
 from meshfold.mesh.store.entry import EntryHeader
@@ -81,7 +83,7 @@ class DurableShare(Bridge):
         self._envelope = EntryHeader(options.token.number if options.token else 0)
         self._loop_thread: int | None = None
         #: the last events that readers have acknowledged
-        self._acknowledged = {"stored": 0, "replicated": 0}
+        self._acknowledged = Acknowledgements()
         self._snapshots: Snapshots | None = None
         self._waiters = Waiters(self._scope, self._has_reached, self._late)
         self.outbox.on_change = self._waiters.answer
@@ -253,12 +255,13 @@ class DurableShare(Bridge):
         """Return whether a call of `reached` would return if a consumer had stored the events up to a number."""
         return self._waiters.has("stored", seq)
 
-    def acknowledged(self, level: str, seq: int, snapshot: int = 0) -> None:
-        """Note that a reader or a link has the events up to a number, or so many parts of a snapshot."""
+    def acknowledged(
+        self, level: str, seq: int, snapshot: int = 0, partitions: AcknowledgingPartitions | None = None
+    ) -> None:
+        """Note that a reader, a link or some partitions have the events up to a number, or so many parts of a snapshot."""
         if snapshot:
             seq = self._snapshots.replaced(snapshot, seq) if self._snapshots else 0
-        for reached in dict.fromkeys((level, "stored")):
-            self._acknowledged[reached] = max(self._acknowledged[reached], min(seq, self._queue.sealed_seq))
+        self._acknowledged.add(level, min(seq, self._queue.sealed_seq), partitions)
         self.outbox.notify()
 
     def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
@@ -297,7 +300,7 @@ class DurableShare(Bridge):
             if self._queue.sealed_seq >= waiter.seq and outbox.is_open:
                 waiter.row = outbox.last
         row = waiter.row
-        is_acknowledged = self._acknowledged.get(waiter.level, waiter.seq) >= waiter.seq
+        is_acknowledged = self._acknowledged.levels.get(waiter.level, waiter.seq) >= waiter.seq
         # A consumer on this node has the events without the broker.
         needs_broker = sending and not (waiter.level == "stored" and is_acknowledged)
         arrived = row is not None and outbox.written >= row and (not needs_broker or outbox.sent >= row)

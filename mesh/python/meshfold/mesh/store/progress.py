@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Final
 
 from meshfold.mesh.live.batch import Batch
@@ -26,6 +27,8 @@ class OpenBatch:
     anchor: Anchor
     #: the numbers of these events
     pending: range | set[int]
+    #: in a partition: the numbers of all its events in the batch, in order
+    own: Sequence[int] = ()
 
     @property
     def size_bytes(self) -> int:
@@ -41,6 +44,10 @@ class OpenBatch:
         pending = self.pending
         if isinstance(pending, range):
             spans = [(pending[0], pending[-1])] if pending else []
+        elif self.own:
+            # The events of other partitions in between are included, so that the offset has few gaps.
+            runs = (list(run) for is_pending, run in groupby(self.own, pending.__contains__) if is_pending)
+            spans = [(run[0], run[-1]) for run in runs]
         else:
             firsts = sorted(seq for seq in pending if seq - 1 not in pending)
             spans = list(zip(firsts, sorted(seq for seq in pending if seq + 1 not in pending), strict=True))

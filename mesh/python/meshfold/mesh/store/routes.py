@@ -288,7 +288,7 @@ class DurableRoutes:
             return False
         if query.level == "read":
             return share.awaits_stored(query.seq)
-        share.acknowledged(query.level, query.seq, query.snapshot)
+        share.acknowledged(query.level, query.seq, query.snapshot, query.partitions)
         return False
 
 

@@ -111,10 +111,7 @@ def ls(
 
     async def work(asking: Node) -> list[ConsumerRow]:
         tasks = await listed_tasks(asking)
-        # The lag of a partition needs the row of its shuffle, which may run elsewhere.
-        wanted = {consumer_of(task) for task in tasks if node in ("", task.node)}
-        rows = await consumer_rows(asking, [task for task in tasks if consumer_of(task) in wanted])
-        return [row for row in rows if node in ("", row.node)]
+        return await consumer_rows(asking, [task for task in tasks if node in ("", task.node)])
 
     rows = call.run(work)
     documents = [msgspec.to_builtins(row) for row in rows]
@@ -196,7 +193,8 @@ def _seek(
     is_applied = len(results) == len(answers)
     refusal = results[0].refusal if is_applied and all(result.refusal for result in results) else ""
     counts = [result.skipped for result in results]
-    skipped = sum(count or 0 for count in counts) if is_applied and None not in counts else None
+    # Each partition counts the events of all keys.
+    skipped = max(count or 0 for count in counts) if is_applied and None not in counts else None
     if refusal:
         line = f"{name} cannot {action}: {refusal}"
     elif not is_applied:

@@ -72,7 +72,7 @@ class ConsumerRow(msgspec.Struct, kw_only=True):
     failover: bool
     routes: list[str]
     running: bool
-    #: stored events that it has not finished; None if that is not known
+    #: stored events that it has not finished, in a partition of whichever key; None if that is not known
     lag: int | None
     dead: int
     missed: int
@@ -165,11 +165,6 @@ async def consumer_rows(
     progress = [
         task.progress if state is None else state.progress for task, state in zip(tasks, states, strict=True)
     ]
-    sent = {
-        (consumer_of(task), partition): events
-        for task, own in zip(tasks, progress, strict=True)
-        for partition, events in own.sent.items()
-    }
     return [
         ConsumerRow(
             name=task.name,
@@ -179,7 +174,7 @@ async def consumer_rows(
             failover=task.failover,
             routes=[Address.parse(count.route).short for count in task.progress.inputs],
             running=state is not None,
-            lag=_lag(task, own, sent.get((consumer_of(task), task.task))),
+            lag=_lag(task, own),
             dead=own.dead,
             missed=own.missed,
             pending=None if task.command is None else task.command.action,
@@ -191,10 +186,7 @@ async def consumer_rows(
     ]
 
 
-def _lag(task: ListedTask, progress: TaskProgress, sent: int | None) -> int | None:
-    """The lag of a partition has what its shuffle has sent to it. The rest is that of the shuffle."""
-    if progress.received is not None:
-        return None if sent is None else max(0, sent - progress.received + progress.queued)
+def _lag(task: ListedTask, progress: TaskProgress) -> int | None:
     stored = {count.route: count for count in task.stored}
     lag = progress.queued
     for passed in progress.inputs:
@@ -230,13 +222,16 @@ async def change_letters(
             ) from None
 
     answers = await all_of(map(change, tasks))
-    return ChangedLetters(*map(sum, zip(*map(msgspec.structs.astuple, answers), strict=True)))
+    shared = max(answer.shared for answer in answers)
+    own = [(answer.letters, answer.events, answer.unusable) for answer in answers]
+    letters, changed_events, unusable = map(sum, zip(shared, *own, strict=True))
+    return ChangedLetters(letters, changed_events, unusable)
 
 
 async def submit_command(
     node: Node, tasks: Sequence[ListedTask], action: SeekAction, since_ns: int | None = 0, event: str = ""
 ) -> list[CommandResult | None]:
-    """Leave a command for one consumer at the voters. Return the result of each task that it is for; None while it waits.
+    """Leave a command for one consumer at the voters. Return the result of each task; None while it waits.
 
     :raises MeshfoldError: as `Node.query`
     """
@@ -249,4 +244,4 @@ async def submit_command(
             return result if result.id == command.id else None
         return None
 
-    return await all_of(sync(task) for task in tasks if task.progress.received is None)
+    return await all_of(map(sync, tasks))

@@ -29,9 +29,6 @@ class Checkpoints(ABC):
     needs_new_incarnation = False
     #: the checkpoints that the broker has lost for good since the last run
     lost = 0
-    #: of the broker's store, and whether it has lost entries of the last run
-    generation = ""
-    has_lost_entries = False
     #: the number of the fencing token of the run; 0 without failover
     token = 0
     #: the guard of the outputs, such as their fencing token
@@ -84,17 +81,8 @@ class Checkpoints(ABC):
         """
 
     @abstractmethod
-    async def send(
-        self, outputs: list[OutputBatch], origin: Origin, lost: Callable[[], list[OutputBatch]]
-    ) -> None:
-        """Release the outputs of a stored checkpoint. Readers drop those that they already have. Raises as `commit`.
-
-        :param lost: returns the earlier outputs without an outbox, if the broker has lost its data
-        """
-
-    def consumed(self, entry_seq: int, size_bytes: int) -> None:
-        """Learn that the last checkpoint has the inputs up to an entry, and so many bytes more than the one before."""
-        return
+    async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
+        """Release the outputs of a stored checkpoint. Readers drop those that they already have. Raises as `commit`."""
 
     async def maintain(self, request_checkpoint: Callable[[], object]) -> None:
         """Do the background work of one run. Return if the task has to be restored."""

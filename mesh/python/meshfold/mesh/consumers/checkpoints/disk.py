@@ -7,7 +7,6 @@ The committer shares that transaction with the other consumers, sources and rout
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -129,8 +128,6 @@ class DiskCheckpoints(Checkpoints):
         self._count(record, row)
         self._outputs.written()
 
-    async def send(
-        self, outputs: list[OutputBatch], origin: Origin, lost: Callable[[], list[OutputBatch]]
-    ) -> None:
+    async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
         """Forward the outputs without an outbox. The outboxes already send what `commit` has written."""
         await self._outputs.forward(outputs, origin)

@@ -9,7 +9,7 @@ from typing import Final
 
 from meshfold.consensus import Lease
 from meshfold.core.concurrency.tasks import first_of
-from meshfold.core.errors import StoreDamaged, StoreUnavailable
+from meshfold.core.errors import StoreUnavailable
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.outputs import Outputs
 from meshfold.mesh.consumers.checkpoints.records import JournalState, OutputBatch, SavedParts
@@ -33,10 +33,7 @@ CHECK_S: Final = 5.0
 
 
 class BrokerCheckpoints(Checkpoints):
-    """Commits to a journal that is claimed.
-
-    :param generation: of the store, before the journal was read
-    """
+    """Commits to a journal that is claimed."""
 
     is_local = False
 
@@ -47,22 +44,18 @@ class BrokerCheckpoints(Checkpoints):
         lease: Lease,
         journal: TaskJournal,
         outputs: Outputs,
-        generation: str,
     ) -> None:
         self._host = host
         self._log = host.durable.log
         self._task = task
         self._outputs = outputs
-        self._trimmer = Trimmer(self._log, task, journal, generation)
+        self._trimmer = Trimmer(self._log, task.name.journal, journal)
         self.lease = lease
         self.journal = journal
-        self.generation = generation
         self.origin_name = task.name.election.encode()
         self.token = lease.token.number
         self.guard = f"fence {lease.token}"
         self.limit_bytes = task.state_bytes
-        #: whether this run has ended because the broker had lost its entries
-        self.found_lost_entries = False
 
     @property
     def state(self) -> JournalState:
@@ -110,31 +103,17 @@ class BrokerCheckpoints(Checkpoints):
         added_bytes = self.state.added_bytes(parts) + sum(output.size_bytes for output in outputs)
         self.journal.limit.note_events(events, added_bytes)
         await self.journal.commit(parts, [output for output in outputs if not self._outputs.is_live(output)])
+        self._trimmer.committed()
 
-    async def send(
-        self, outputs: list[OutputBatch], origin: Origin, lost: Callable[[], list[OutputBatch]]
-    ) -> None:
+    async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
         """Return when the broker has the outputs. So only those of the last checkpoint can be missing after a takeover."""
-        token = self.lease.token.number
+        header = EntryHeader(self.lease.token.number, origin)
         for output in outputs:
             self.lease.check()
             if self._outputs.is_forwarded(output):
                 await self._outputs.forward([output], origin)
-                continue
-            if (writer := self._outputs.writers.get(output.address)) is not None:
-                await writer.append(output, EntryHeader(token, origin), output.schema_id)
-                continue
-            inbox = next(route for route in self._task.outputs if route.address == output.address)
-            try:
-                await self._log.append(inbox, output, origin=origin, token=token)
-            except StoreDamaged:
-                # The broker has a new stream. The inbox gets all that it has lost, in order.
-                for again in (*(earlier for earlier in lost() if earlier.address == output.address), output):
-                    await self._log.append(inbox, again, origin=origin, token=token)
-
-    def consumed(self, entry_seq: int, size_bytes: int) -> None:
-        """See `Checkpoints.consumed`."""
-        self._trimmer.committed(entry_seq, size_bytes)
+            else:
+                await self._outputs.writers[output.address].append(output, header, output.schema_id)
 
     async def maintain(self, request_checkpoint: Callable[[], object]) -> None:
         """Trim the journal, and return if the broker has lost data."""
@@ -152,7 +131,6 @@ class BrokerCheckpoints(Checkpoints):
                 request_checkpoint()
             await asyncio.sleep(CHECK_S)
             with contextlib.suppress(*TRANSIENT, StoreUnavailable):
-                for written in (route, *self._task.outputs):
-                    self.found_lost_entries |= await self._log.last_entries.were_lost(written)
-                if self.found_lost_entries or await self._log.generation(route) != self.generation:
+                were_lost = await self._log.last_entries.were_lost(route)
+                if were_lost or await self._log.generation(route) != self.journal.generation:
                     return

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Final, NamedTuple
 
 from meshfold.consensus import Candidate, Lease
@@ -11,6 +12,7 @@ from meshfold.consensus.timing import LEASE_S_MAX
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import StoreDamaged
 from meshfold.core.logs import get_logger
+from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.outputs import Outputs
 from meshfold.mesh.consumers.checkpoints.records import JournalState, commits_between
 from meshfold.mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
@@ -43,7 +45,10 @@ class _EndedTerm(NamedTuple):
 
 
 class Candidacy(TaskSupervisor):
-    """Runs a task whenever this node wins its election."""
+    """Runs a task whenever this node wins its election.
+
+    :param admit: see `Reassignment.admit`
+    """
 
     def __init__(
         self,
@@ -54,6 +59,7 @@ class Candidacy(TaskSupervisor):
         roster: Roster,
         outputs: Outputs,
         started: Callable[[], object],
+        admit: Callable[[TaskDefinition, Checkpoints], Awaitable[int]],
         *,
         is_alone: bool,
     ) -> None:
@@ -64,14 +70,17 @@ class Candidacy(TaskSupervisor):
         self._candidate = candidate
         self._roster = roster
         self._outputs = outputs
+        self._admit = admit
+        self._epoch = 0
         self._copy = LocalCopy(host.me, context.scope, context.log, host.durable.committer.store, journal)
         self._standby = Standby(context.log, journal)
         self._behind_since: float | None = None
         self._last_term = _EndedTerm()
 
-    async def load(self) -> None:
-        """Remember the last commit of an earlier run of this node. Raises as `LocalCopy.load`."""
+    async def load(self) -> bool:
+        """Remember the last commit of an earlier run of this node. Return whether there is one. Raises as `LocalCopy.load`."""
         self._standby.memory = await self._copy.load()
+        return bool(self._standby.memory.number)
 
     def report(self) -> TaskReport:
         """Return what the other candidates should know."""
@@ -83,7 +92,9 @@ class Candidacy(TaskSupervisor):
             memory = self._standby.memory
             is_large = memory.size_bytes > LARGE_STATE_BYTES
             token = runner.checkpoints.lease.token.number
-            return TaskReport(token, memory.number, False, runner.counters, self._is_outdated, is_large)
+            return TaskReport(
+                token, memory.number, False, runner.counters, self._is_outdated, is_large, self._epoch
+            )
         if self._standby.memory.number < self._roster.highest[task]:
             self._standby.memory = JournalState()
         if (holder := self._roster.holder(task)) is not None:
@@ -141,27 +152,40 @@ class Candidacy(TaskSupervisor):
             await self._copy.stop()
 
     async def _serve(self, lease: Lease) -> None:
+        async with self._claim(lease) as checkpoints:
+            self._epoch = await self._admit(self.definition, checkpoints)
+            await self._run_from(checkpoints)
+
+    @contextlib.asynccontextmanager
+    async def _claim(self, lease: Lease) -> AsyncGenerator[BrokerCheckpoints]:
         task = self.definition
         records = await self._standby.take_reader()
         async with records.follower:
             journal = TaskJournal(self._log, records, task, lease, self._copy)
-            checkpoints = BrokerCheckpoints(
-                self._host, task, lease, journal, self._outputs, records.generation
-            )
+            checkpoints = BrokerCheckpoints(self._host, task, lease, journal, self._outputs)
             checkpoints.lost = await self._restore(journal)
             # Event numbers will be used again, so readers must not take them for duplicates.
             checkpoints.needs_new_incarnation = checkpoints.lost > 0
-            checkpoints.has_lost_entries = self._standby.has_lost_entries
-            await self._run_from(checkpoints)
+            yield checkpoints
+
+    @contextlib.asynccontextmanager
+    async def claimed(self) -> AsyncGenerator[Checkpoints]:
+        """Hold the lease and the checkpoints without running the task. Do not use it while `run` runs."""
+        lease = await self._campaign()
+        try:
+            async with self._claim(lease) as checkpoints:
+                self._standby.memory = checkpoints.state
+                yield checkpoints
+        finally:
+            await lease.resign()
+            await self._copy.stop()
 
     def _run_started(self, runner: TaskRunner) -> None:
         self._standby.memory = runner.checkpoints.state
 
     def _run_ended(self, runner: TaskRunner) -> None:
         checkpoints = runner.checkpoints
-        assert isinstance(checkpoints, BrokerCheckpoints)
         self._last_term = _EndedTerm((checkpoints.state.number, checkpoints.last_sent))
-        self._standby.has_lost_entries = checkpoints.found_lost_entries
 
     async def _restore(self, journal: TaskJournal) -> int:
         """Claim the journal, and leave the newest state in it. Return the number of commits that are lost for good.

@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Final
+
+from msgspec.structs import replace
 
 from meshfold.consensus import Candidate
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import end_jobs, wait_for_event
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
+from meshfold.mesh.consumers.batch_decoder import incomplete_input
+from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.consumer import TaskStatus
 from meshfold.mesh.consumers.failover.candidacy import Candidacy
 from meshfold.mesh.consumers.failover.journal import journal_bytes
+from meshfold.mesh.consumers.failover.reassignment import Reassignment
 from meshfold.mesh.consumers.failover.roster import Roster
 from meshfold.mesh.consumers.options import ConsumerOptions
-from meshfold.mesh.consumers.runner import TaskDefinition, incomplete_input
+from meshfold.mesh.consumers.partitions.totals import Totals
+from meshfold.mesh.consumers.runner import TaskDefinition
 from meshfold.mesh.consumers.supervisor import may_pass
 from meshfold.mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
 from meshfold.mesh.member.work_names import require_work
@@ -36,13 +42,16 @@ class FailoverConsumer(TaskConsumer):
     def __init__(
         self, host: ConsumerHost, scope: Scope, options: ConsumerOptions, tasks: Sequence[TaskDefinition]
     ) -> None:
-        #: replaced, not changed, because other threads read it
         self._candidacies: dict[str, Candidacy] = {}
         super().__init__(host, scope, options, tasks)
         self._log = host.durable.log
         self._round_s = REPORT_S if len(tasks) == 1 else PLACE_S
         self._roster = Roster(host.voters, host.me.name, [task.name for task in tasks])
         self._wake = asyncio.Event()
+        self._reassignment = Reassignment(
+            self._context, options, tasks[0], self._roster, self._claimed, self._wake.set
+        )
+        self._context.scope.defer(self._reassignment.close)
         self._candidacies = {
             task.name.task: self._candidacy(task, is_alone=len(tasks) == 1) for task in tasks
         }
@@ -63,17 +72,13 @@ class FailoverConsumer(TaskConsumer):
             self._roster,
             self._outboxes,
             self._wake.set,
+            self._reassignment.admit,
             is_alone=is_alone,
         )
 
     @property
     def _supervisors(self) -> Mapping[str, Candidacy]:
         return self._candidacies
-
-    @property
-    def _first(self) -> Candidacy:
-        """That of the task which reads the inputs."""
-        return next(iter(self._candidacies.values()))
 
     def tasks(self) -> list[TaskStatus]:
         """See `Consumer.tasks`."""
@@ -84,11 +89,13 @@ class FailoverConsumer(TaskConsumer):
             return TaskStatus(task, None, 0, {})
         node, report = holder
         runner = self.runner(task) if node == self._host.me.name else None
-        return TaskStatus(task, node, report.token, dict((runner or report).counters))
+        return TaskStatus(
+            task, node, report.token, Totals(task, self._counters_of).counters((runner or report).counters)
+        )
 
     def _counters_of(self, task: str) -> Mapping[str, int]:
-        holder = self._roster.holder(task)
-        return {} if holder is None else holder[1].counters
+        runner = self.runner(task)
+        return self._roster.last_counters.get(task, {}) if runner is None else runner.counters
 
     def _require_grants(self) -> None:
         trust = self._host.trust
@@ -111,12 +118,8 @@ class FailoverConsumer(TaskConsumer):
                 if not declared:
                     await self._declare_routes()
                     await self._outboxes.open()
-                    for candidacy in self._candidacies.values():
-                        await self._prepare(candidacy)
-                    await self._adopt_idle_partitions()
+                    await self._prepare_tasks()
                     declared = True
-                elif self._roster.has_strangers:
-                    await self._adopt_idle_partitions()
                 await self._report(max(self.options.lease_s, 3 * self._round_s))
                 self._follow_roster()
                 scope.clear("waiting")
@@ -135,41 +138,58 @@ class FailoverConsumer(TaskConsumer):
         for writer in self._outboxes.writers.values():
             await writer.declare()
 
-    async def _prepare(self, candidacy: Candidacy) -> None:
+    async def _prepare_tasks(self) -> None:
+        copies = [await self._prepare(candidacy) for candidacy in self._candidacies.values()]
+        if (partitions := self._context.partitions) is not None:
+            self._context.scope.spawn("acknowledging", partitions.acknowledge())
+            first = await self._log.state(self._candidacies["0"].definition.name.journal)
+            if not any(copies) and not (first and (first.events or first.mark)):
+                # A new consumer. Each campaign would only show that.
+                self._reassignment.wait()
+
+    async def _prepare(self, candidacy: Candidacy) -> bool:
+        """Return whether this node has a copy of its checkpoint."""
         task = candidacy.definition
         await self._log.declare(task.name.journal, "effectively_once", Retention(None, journal_bytes(task)))
-        if task.inbox_bytes:
-            await self._log.declare(task.name.inbox, "effectively_once", Retention(None, task.inbox_bytes))
-        await candidacy.load()
+        return await candidacy.load()
 
-    async def _adopt_idle_partitions(self) -> None:
-        """Become a candidate for the further partitions that another version has declared."""
-        while (tasks := self._first.definition.with_idle_partition()) is not None:
-            if await self._log.state(tasks[-1].name.journal) is None:
-                return
-            candidacy = self._candidacy(tasks[-1], is_alone=False)
+    @contextlib.asynccontextmanager
+    async def _claimed(self, task: TaskDefinition) -> AsyncGenerator[Checkpoints]:
+        """The task may be one that only another version declares."""
+        if (candidacy := self._candidacies.get(task.name.task)) is None:
+            candidacy = self._candidacy(task, is_alone=False)
             await self._prepare(candidacy)
-            self._first.definition = tasks[0]
-            self._candidacies = {**self._candidacies, tasks[-1].name.task: candidacy}
-            self._roster.extend([task.name for task in tasks])
+        async with candidacy.claimed() as checkpoints:
+            yield checkpoints
 
     async def _report(self, ttl_s: float) -> None:
-        await self._roster.exchange(
-            {task: candidacy.report() for task, candidacy in self._candidacies.items()}, ttl_s
-        )
+        reports = {task: candidacy.report() for task, candidacy in self._candidacies.items()}
+        partitions = self._context.partitions
+        key_checks = {} if partitions is None else partitions.samples.checks
+        first = next(iter(reports))
+        reports[first] = replace(reports[first], waits=self._reassignment.waits, key_checks=key_checks)
+        await self._roster.exchange(reports, ttl_s)
+        if nodes := self._roster.disagreeing_nodes(key_checks):
+            self._context.scope.report(
+                "keys",
+                f"`by` of {self.name} gives other keys on {', '.join(nodes)} than here, so events may be skipped or repeated: "
+                "let it depend only on the value, not on `hash` or the node, and then rewind the consumer",
+            )
 
     def _follow_roster(self) -> None:
+        reassignment = self._reassignment
+        reassignment.follow_roster(is_idle=all(job.done() for job in self._campaigns.values()))
+        may_stop = self._roster.stable or reassignment.waits
         for task, candidacy in self._candidacies.items():
             job = self._campaigns.get(task)
-            ours = self._roster.is_ours(candidacy.definition.name)
+            ours = not reassignment.waits and self._roster.is_ours(candidacy.definition.name)
             if ours and (job is None or job.cancelled()):
                 job = self._campaigns[task] = self._context.scope.spawn(f"task {task}", candidacy.run())
                 job.add_done_callback(lambda job: self._wake.set())
-            elif not ours and job is not None and not job.cancelling() and self._roster.stable:
+            elif not ours and job is not None and not job.cancelling() and may_stop:
                 job.cancel()
-            if candidacy.runner is not None:
-                candidacy.runner.check_room()
-        if self._state == "starting" and all(task.node for task in self.tasks()):
+        runs_elsewhere = self._roster.other_partitions is not None
+        if self._state == "starting" and (runs_elsewhere or all(task.node for task in self.tasks())):
             self._become_ready()
 
     async def _withdraw(self) -> None:

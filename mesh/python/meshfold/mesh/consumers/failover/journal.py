@@ -84,6 +84,11 @@ class TaskJournal:
         return self._reader.state
 
     @property
+    def generation(self) -> str:
+        """That of the store, before the journal was read."""
+        return self._reader.generation
+
+    @property
     def mark(self) -> int:
         """The number of the last commit that the voters knew of when reading began, after `claim`."""
         known = self._follower.entries.following.routes.get(self._route.address)

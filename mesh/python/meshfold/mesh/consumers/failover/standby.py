@@ -35,8 +35,6 @@ class Standby:
         self._journal = journal
         #: the last commit of this node, until another node has a later one
         self.memory = JournalState()
-        #: whether that term has ended because the broker had lost its entries
-        self.has_lost_entries = False
         self._is_wanted = asyncio.Event()
         self._reader: JournalReader | None = None
 

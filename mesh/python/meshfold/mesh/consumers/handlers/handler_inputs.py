@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from msgspec import structs
@@ -18,9 +18,10 @@ from meshfold.core import Event, Route
 from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch
 from meshfold.core.model.ids import event_id
 from meshfold.core.model.registry import Taint
+from meshfold.mesh.consumers.batch_decoder import incomplete_input
 from meshfold.mesh.consumers.handlers.handler_state import HandlerState
 from meshfold.mesh.consumers.options import ConsumerOptions
-from meshfold.mesh.consumers.runner import RunContext, incomplete_input
+from meshfold.mesh.consumers.runner import RunContext
 from meshfold.mesh.live.batch import Batch
 from meshfold.mesh.live.intake import Intake
 from meshfold.mesh.protocol.route_rows import FlowRow
@@ -55,13 +56,15 @@ class ReadBatch(NamedTuple):
     events: list[Event[Any]]
     #: why none of them can be used, if so
     unusable: str
+    #: in a partition, by their numbers: why events are shared dead letters, and the keys that `by` has given
+    shared: Mapping[int, str] = {}
+    keys: Mapping[int, str | None] = {}
 
 
 class HandlerInputs:
     """The input of a handler in one run. It begins to read at the first `next`.
 
     :param dropped: gets the events that were not delivered, by reason
-    :param owns: whether an event is for this task. The others count as finished
     """
 
     def __init__(
@@ -71,7 +74,6 @@ class HandlerInputs:
         options: ConsumerOptions,
         state: HandlerState,
         dropped: Counter[str],
-        owns: Callable[[Event[Any]], bool] | None,
         *,
         reads_outboxes: bool,
     ) -> None:
@@ -80,15 +82,11 @@ class HandlerInputs:
         self._options = options
         self._state = state
         self._dropped = dropped
-        self._owns = owns
         self._reads_outboxes = reads_outboxes
         self._intake = Intake(route, context.records.refusals.reject)
         self.accounts = Accounts(route, context.me.clock.mono_ns())
         self.follower: Follower | None = None
-        start = state.offset.position
-        if start is not None and state.head.address != route.address:
-            # The events of the new route may be anywhere in the stream.
-            start = structs.replace(start, anchor=Anchor())
+        start = state.head.offset_in(route, state.offset.position)
         state.head.address = route.address
         self.move_to(start, exact=state.head.exact)
 
@@ -169,11 +167,7 @@ class HandlerInputs:
     async def _open(self, batch: Batch, anchor: Anchor) -> ReadBatch | None:
         opened = OpenBatch(batch, anchor, range(batch.first_seq + batch.seen, batch.last_seq + 1))
         self.progress.add(opened)
-        if batch.missed:
-            self._drop(batch, batch.loss_reason, batch.missed)
-        if batch.late:
-            self._drop(batch, "link_loss", -batch.count)
-            self._state.counters["recovered"] += len(opened.pending)
+        self._count_gaps(batch)
         try:
             events, unusable = await self._decode(opened)
         except DecodeError as error:
@@ -185,19 +179,27 @@ class HandlerInputs:
         if self._start.again:
             # An earlier run has finished these, although not all before them.
             events = [event for event in events if not self._start.has(batch.source, event.seq, event.seq)]
-        if self._owns is not None:
-            events = list(filter(self._owns, events))
         pending = opened.pending = {event.seq for event in events}
         if not pending:
             self._close(opened)
             return None
+        return ReadBatch(self._offer(opened, pending, events), events, unusable)
+
+    def _count_gaps(self, batch: Batch) -> None:
+        if batch.missed:
+            self._drop(batch, batch.loss_reason, batch.missed)
+        if batch.late:
+            self._drop(batch, "link_loss", -batch.count)
+            self._state.counters["recovered"] += batch.count - batch.seen
+
+    def _offer(self, opened: OpenBatch, pending: set[int], events: list[Event[Any]]) -> StoredTicket:
         self._state.dead.remove_those_of(events)
-        account = self.accounts.of(batch)
+        account = self.accounts.of(opened.batch)
         account.offered += len(pending)
         account.pending += len(pending)
         self.accounts.rate.note(self._context.me.clock.mono_ns(), len(pending), None)
         self._state.counters["read"] += len(pending)
-        return ReadBatch(StoredTicket(opened, pending, account), events, unusable)
+        return StoredTicket(opened, pending, account)
 
     async def _decode(self, opened: OpenBatch) -> tuple[list[Event[Any]], str]:
         """Return the events of a batch, and why their schema cannot be read, if so."""
@@ -253,13 +255,13 @@ class HandlerInputs:
         if not pending:
             self.progress.remove(opened)
 
-    def give_up(self, ticket: StoredTicket, seq: int, reason: str, attempts: int) -> None:
+    def give_up(self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool) -> None:
         """Make a dead letter of an open event, as it was stored."""
         batch = ticket.opened.batch
         is_own_schema = batch.schema_id == self._route.schema.id
         description = self._route.schema.description if is_own_schema else batch.description
         (event,) = self._unconverted(ticket.opened.part(seq, seq))
-        self._state.dead.add(event, description, reason, attempts=attempts)
+        self._state.dead.add(event, description, reason, attempts=attempts, is_shared=is_shared)
         self.finish(ticket, seq)
         ticket.account.delivered -= 1
         ticket.account.dropped["dead_letter"] += 1

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -23,9 +23,14 @@ from meshfold.mesh.consumers.commands import AppliedCommands, input_counts, move
 from meshfold.mesh.consumers.dead_letters import DeadLetters, Letter
 from meshfold.mesh.consumers.handlers.crash_guard import STRIKES_MAX, CrashGuard
 from meshfold.mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch, StoredTicket
-from meshfold.mesh.consumers.handlers.handler_state import HandlerState
+from meshfold.mesh.consumers.handlers.handler_state import HandlerHead, HandlerState
+from meshfold.mesh.consumers.handlers.partition_inputs import HandlerPartitionInputs
+from meshfold.mesh.consumers.handlers.saved_offset import SavedOffset
 from meshfold.mesh.consumers.options import ConsumerOptions
-from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+from meshfold.mesh.consumers.partitions.assignment import task_names
+from meshfold.mesh.consumers.partitions.keys import Partitioner
+from meshfold.mesh.consumers.partitions.totals import Totals
+from meshfold.mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, TaskRunner
 from meshfold.mesh.consumers.supervisor import may_pass
 from meshfold.mesh.live.handler_calls import CLOSE_S, FOR_EVER, HandlerCalls
 from meshfold.mesh.live.handler_spec import HandlerSpec
@@ -35,7 +40,7 @@ from meshfold.mesh.protocol.consumers import CommandResult, ConsumerCommand, Con
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store import Position
 
-__all__ = ("HandlerDefinition", "HandlerRunner", "Ticket")
+__all__ = ("HandlerDefinition", "HandlerRunner", "Ticket", "handler_tasks")
 
 #: Where an event comes from: the store, or a dead letter that is redriven.
 Ticket = StoredTicket | Letter
@@ -53,14 +58,11 @@ class _GivenUp(NamedTuple):
     seq: int
     reason: str
     attempts: int
+    is_shared: bool = False
 
 
 class HandlerDefinition(TaskDefinition):
-    """A function for the events of one durable route.
-
-    :param task: the name of the task
-    :param owns: whether an event is for this task. It passes the others without a call. None: all are
-    """
+    """A function for the events of one durable route, or for those of one partition."""
 
     kind: ConsumerKind = "handler"
 
@@ -70,7 +72,7 @@ class HandlerDefinition(TaskDefinition):
         route: Route[Any],
         spec: HandlerSpec,
         task: str = "main",
-        owns: Callable[[Event[Any]], bool] | None = None,
+        partitioner: Partitioner | None = None,
     ) -> None:
         self.name = TaskName(options.name, task)
         self.inputs = (route,)
@@ -79,7 +81,7 @@ class HandlerDefinition(TaskDefinition):
         self.options = options
         self.route = route
         self.spec = spec
-        self.owns = owns
+        self.partitioner = partitioner
         #: the events that this process has not delivered, by reason
         self.dropped = Counter[str]()
         self._runner: HandlerRunner | None = None
@@ -108,6 +110,32 @@ class HandlerDefinition(TaskDefinition):
         runner = self._runner
         return {"dropped": dict(+self.dropped)} if runner is None else runner.local_counters()
 
+    def offset(self, saved: Mapping[str, bytes]) -> Position | None:
+        """See `TaskDefinition.offset`."""
+        return HandlerHead.of(self.name, saved).offset_in(self.route, SavedOffset(saved).position)
+
+    async def hand_over(
+        self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
+    ) -> dict[str, bytes]:
+        """See `TaskDefinition.hand_over`."""
+        head = HandlerHead.of(self.name, checkpoints.state.parts)
+        if checkpoints.lost:
+            head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + checkpoints.lost
+        if offset is None:
+            return head.parts
+        head = HandlerHead(self.route.address, head.counters, exact=False, skipped=head.skipped)
+        return head.parts | SavedOffset.parts_of(offset.position)
+
+
+def handler_tasks(options: ConsumerOptions, route: Route[Any], spec: HandlerSpec) -> list[HandlerDefinition]:
+    """Return the tasks of a handler.
+
+    :raises WiringError: if `by` is no key
+    """
+    partitioner = Partitioner(options, [route], {route: spec.by}) if options.partitions else None
+    names = task_names(options.partitions or 0)
+    return [HandlerDefinition(options, route, spec, name, partitioner) for name in names]
+
 
 class HandlerRunner(TaskRunner):
     """Runs a handler that was restored from its last checkpoint. Implements `EventSource`.
@@ -135,14 +163,12 @@ class HandlerRunner(TaskRunner):
             context, definition.name, route, checkpoints, lambda: self._inputs.found_position()
         )
         self.counters = self._state.counters
-        self._inputs: HandlerInputs = HandlerInputs(
-            context,
-            route,
-            definition.options,
-            self._state,
-            definition.dropped,
-            definition.owns,
-            reads_outboxes=checkpoints.is_local,
+        self.totals = Totals(definition.name.task, context.counters_of)
+        reading = context, route, definition.options, self._state, definition.dropped
+        self._inputs: HandlerInputs = (
+            HandlerInputs(*reading, reads_outboxes=checkpoints.is_local)
+            if definition.partitioner is None
+            else HandlerPartitionInputs(*reading, int(definition.name.task))
         )
         self._guard = CrashGuard(self._state.head.crashes, self._state.commit, has_survived=has_survived)
         scope.defer(self._state.end)
@@ -248,6 +274,9 @@ class HandlerRunner(TaskRunner):
         verdicts = self._verdicts()
         is_converted = ticket.opened.batch.schema_id != self.definition.route.schema.id
         for event in read.events:
+            if event.seq in read.shared:
+                self._give_up(_GivenUp(ticket, event.seq, read.shared[event.seq], 0, is_shared=True))
+                continue
             reason = (
                 read.unusable
                 or (verdicts.get(event.id) if verdicts else "")
@@ -256,7 +285,7 @@ class HandlerRunner(TaskRunner):
             if reason:
                 self._give_up(_GivenUp(ticket, event.seq, reason, 0))
             else:
-                self._calls.add(event, ticket)
+                self._calls.add(event, ticket, read.keys.get(event.seq))
                 self._newest = event
 
     def _verdicts(self) -> dict[str, str]:
@@ -354,9 +383,11 @@ class HandlerRunner(TaskRunner):
         self._give_up()
         self._has_room.set()
 
-    def _renew_letter(self, letter: Letter, reason: str, attempts: int) -> None:
+    def _renew_letter(self, letter: Letter, reason: str, attempts: int, *, is_shared: bool = False) -> None:
         if self.dead.has(letter) and (event := self.dead.event_of(letter)) is not None:
-            self.dead.add(event, self.dead.description_of(letter), reason, attempts=attempts)
+            self.dead.add(
+                event, self.dead.description_of(letter), reason, attempts=attempts, is_shared=is_shared
+            )
         self._finished(1)
 
     def _converted(self, letter: Letter) -> Event[Any] | None:
@@ -376,10 +407,24 @@ class HandlerRunner(TaskRunner):
         verdicts = self._verdicts()
         for letter in (letter for letter in letters if letter.number not in self._redriving):
             if letter.id in self._guard.guilty or (event := self._converted(letter)) is None:
-                self._renew_letter(letter, verdicts.get(letter.id, letter.reason), 0)
-            else:
+                self._renew_letter(
+                    letter, verdicts.get(letter.id, letter.reason), 0, is_shared=letter.is_shared
+                )
+            elif not letter.is_shared or self._owns(letter, event):
                 self._redriving.add(letter.number)
                 self._calls.add(event, letter)
+
+    def _owns(self, letter: Letter, event: Event[Any]) -> bool:
+        """Return whether the event of a shared letter belongs to this partition. Otherwise renew or remove the letter."""
+        partition = self._state.partition
+        assert partition is not None
+        owner = partition.partitioner.partition_of(event)
+        if isinstance(owner, str):
+            self._renew_letter(letter, owner, 0, is_shared=True)
+        elif owner != partition.number:
+            self._remove_letters([letter])
+            self._state.changed.set()
+        return owner == partition.number
 
     def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
         """See `TaskRunner.redrive`."""
@@ -387,14 +432,14 @@ class HandlerRunner(TaskRunner):
         for letter in usable:
             self._state.head.crashes.strikes.pop(letter.id, None)
         self.dead.redrive(usable)
-        self._state.counters["redriven"] += len(usable)
+        self._state.counters["redriven"] += self.totals.letters(usable)
         if self._is_delivering:
             self._deliver_again(usable)
         return usable
 
     def discard(self, letters: Sequence[Letter]) -> list[Letter]:
         """See `TaskRunner.discard`."""
-        self._state.counters["discarded"] += len(letters)
+        self._state.counters["discarded"] += self.totals.letters(letters)
         self._remove_letters(letters)
         return list(letters)
 
@@ -440,6 +485,8 @@ class HandlerRunner(TaskRunner):
             self._given_up.clear()
             self._inputs.move_to(target, exact=command.action != "rewind")
             self._state.head.skipped = []
+            if self._state.partition is not None and command.action != "skip":
+                self._state.partition.forget_earlier()
         if command.action == "reset":
             self.dead.remove(self.dead.find())
             del self._state.counters["recovered"]
@@ -460,14 +507,17 @@ class HandlerRunner(TaskRunner):
         """See `TaskRunner.progress`."""
         return TaskProgress(
             input_counts(position, self.definition.inputs),
-            missed=max(0, position.missed - self._state.counters["recovered"]),
-            dead=self.dead.events,
+            missed=self.totals.missed(position.missed, self._state.counters["recovered"]),
+            dead=self.dead_events(),
             caught_up=self._inputs.caught_up and self._inputs.progress.is_idle,
         )
 
     def gauges(self) -> dict[str, int]:
         """See `TaskRunner.gauges`."""
-        return self.dead.gauges() | {"waiting": self._calls.waiting + len(self._given_up)}
+        return self.dead.gauges() | {
+            "dead_letters": self.dead_events(),
+            "waiting": self._calls.waiting + len(self._given_up),
+        }
 
     def local_counters(self) -> dict[str, Any]:
         """Return its part of `HandlerDefinition.local_counters`."""

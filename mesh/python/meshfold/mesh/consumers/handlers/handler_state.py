@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final, NoReturn
 
 import msgspec
@@ -23,12 +23,16 @@ from meshfold.mesh.consumers.commands import AppliedCommands
 from meshfold.mesh.consumers.dead_letters import DeadLetters
 from meshfold.mesh.consumers.handlers.crash_guard import Crashes
 from meshfold.mesh.consumers.handlers.saved_offset import SavedOffset
+from meshfold.mesh.consumers.partitions.assignment import has_run
+from meshfold.mesh.consumers.partitions.partition_reader import PartitionReader
+from meshfold.mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold.mesh.consumers.runner import RunContext, report_missed
 from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store import Origin, Position
 from meshfold.mesh.store.acknowledger import Acknowledger
 
-__all__ = ("HandlerState",)
+__all__ = ("HandlerHead", "HandlerState")
 
 #: Seconds between two checkpoints, unless something waits for one.
 CHECKPOINT_S: Final = 0.1
@@ -37,7 +41,9 @@ OUTPUTS_S: Final = 30.0
 _HEAD: Final = "handler"
 
 
-class _HandlerHead(msgspec.Struct, array_like=True):
+class HandlerHead(msgspec.Struct, array_like=True):
+    """The part of the checkpoint that every handler has."""
+
     #: of the route that the offset is about
     address: str = ""
     counters: dict[str, int] = {}
@@ -50,6 +56,32 @@ class _HandlerHead(msgspec.Struct, array_like=True):
     peer_digest: bytes = b""
     #: of a sink that a command has moved: no offset of its peer before this time counts
     overrules_until_ns: int = 0
+
+    @classmethod
+    def of(cls, name: TaskName, saved: Mapping[str, bytes]) -> HandlerHead:
+        """Return the head in the parts of a checkpoint, or that of a new task.
+
+        :raises WiringError: if the checkpoint is that of a pipeline or a queue
+        """
+        if not has_run(saved):
+            return cls()
+        if _HEAD not in saved:
+            raise WiringError(
+                f"the checkpoint of {name.work} is that of a pipeline or a queue",
+                fix="pass another name=",
+                item=name.work,
+            )
+        return msgspec.msgpack.decode(saved[_HEAD], type=cls)
+
+    @property
+    def parts(self) -> dict[str, bytes]:
+        """Its part of a checkpoint."""
+        return {_HEAD: msgspec.msgpack.encode(self)}
+
+    def offset_in(self, route: Route[Any], saved: Position | None) -> Position | None:
+        """Return where to read on. The events of a new route may be anywhere in the stream."""
+        is_other_route = saved is not None and self.address != route.address
+        return msgspec.structs.replace(saved, anchor=Anchor()) if saved and is_other_route else saved
 
 
 class HandlerState:
@@ -69,18 +101,12 @@ class HandlerState:
         position: Callable[[], Position | None],
     ) -> None:
         saved = checkpoints.state.joined()
-        if saved and _HEAD not in saved:
-            raise WiringError(
-                f"the checkpoint of {name.work} is that of a pipeline or a queue",
-                fix="pass another name=",
-                item=name.work,
-            )
         self._context = context
         self._name = name
         self._checkpoints = checkpoints
         self._position = position
         try:
-            self.head = msgspec.msgpack.decode(saved[_HEAD], type=_HandlerHead) if saved else _HandlerHead()
+            self.head = HandlerHead.of(name, saved)
             self.offset = SavedOffset(saved)
             self.dead = DeadLetters([route], saved, checkpoints.limit_bytes, context.me.clock.now_ms)
             self.commands = AppliedCommands.of(saved)
@@ -92,6 +118,8 @@ class HandlerState:
         if checkpoints.lost:
             self.counters["lost_commits"] += checkpoints.lost
         self.acknowledger = Acknowledger(context.log, route)
+        #: if it is one, it acknowledges together with the others
+        self.partition: PartitionReader | None = None
         #: set when there is something to save
         self.changed = asyncio.Event()
         self._is_urgent = asyncio.Event()
@@ -100,6 +128,11 @@ class HandlerState:
         self.may_have_published = False
         self._is_saving_letters = False
         self._has_ended = False
+
+    @property
+    def saved(self) -> Mapping[str, bytes]:
+        """The parts of the last checkpoint, without their increments."""
+        return self._checkpoints.state.parts
 
     @property
     def has_unsaved_letters(self) -> bool:
@@ -171,8 +204,9 @@ class HandlerState:
                 waiter.set_result(None)
         del self._waiting[:waiting]
         if self.offset.position is not None:
-            self.acknowledger.saved(self.offset.position)
-        checkpoints.consumed(0, 0)
+            (self.acknowledger.saved if self.partition is None else self.partition.committed)(
+                self.offset.position
+            )
 
     def _capture(self, *, whole: bool) -> SavedParts:
         position = self._position()
@@ -180,9 +214,11 @@ class HandlerState:
         if missed > self.counters["missed"]:
             report_missed(self._context, self._name)
         self.counters["missed"] = missed
+        self.counters[SHARED_LETTERS] = self.dead.shared_events
         self.head.counters = dict(+self.counters)
         return {
-            _HEAD: msgspec.msgpack.encode(self.head),
+            **self.head.parts,
+            **({} if self.partition is None else self.partition.parts(self.saved)),
             **self.offset.capture(position, whole=whole),
             **self.dead.save(whole=whole),
             **self.commands.parts,

@@ -61,6 +61,11 @@ class SavedOffset:
         self._captured = False, data
         return {_PART: Increment(data and framed(data))}
 
+    @staticmethod
+    def parts_of(position: Position | None) -> dict[str, bytes]:
+        """Return the part of a checkpoint that has an offset, without increments."""
+        return {} if position is None else {_PART: framed(msgspec.msgpack.encode(_OffsetChange(position)))}
+
     def committed(self) -> None:
         """Learn that the last capture is stored."""
         is_whole, data = self._captured

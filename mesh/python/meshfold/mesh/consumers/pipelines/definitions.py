@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, TypeAlias
+from typing import Any
 
 from meshfold.core import Route
 from meshfold.core.errors import WiringError
+from meshfold.mesh.base.partition_key import Key
 from meshfold.mesh.consumers.options import ConsumerOptions
+from meshfold.mesh.consumers.partitions.assignment import task_names
+from meshfold.mesh.consumers.partitions.keys import PartitionBy, Partitioner
 from meshfold.mesh.consumers.pipelines.graph_definition import GraphDefinition
-from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring, main_spec
-from meshfold.mesh.consumers.pipelines.shuffle import Key, partitioned_specs
+from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring, pipeline_spec
 
-__all__ = ("PartitionBy", "pipeline_tasks")
-
-#: How events are assigned to partitions: for the only input, or for each input that is partitioned.
-PartitionBy: TypeAlias = Key | Mapping[Route[Any], Key]
+__all__ = ("pipeline_tasks",)
 
 
 def pipeline_tasks(
@@ -34,14 +33,14 @@ def pipeline_tasks(
             item="failover",
         )
     if options.partitions is not None:
-        return [
-            GraphDefinition(spec) for spec in partitioned_specs(options, wiring, _keys(options, wiring, by))
-        ]
+        partitioner = Partitioner(options, wiring.inputs, _keys(options, wiring, by), wiring.timed_inputs)
+        names = task_names(options.partitions)
+        return [GraphDefinition(pipeline_spec(options, wiring, name, partitioner)) for name in names]
     if by is not None:
         raise WiringError(
             f"{options.name} has no partitions", fix="pass partitions=, or remove by=", item="by"
         )
-    return [GraphDefinition(main_spec(options, wiring))]
+    return [GraphDefinition(pipeline_spec(options, wiring))]
 
 
 def _keys(options: ConsumerOptions, wiring: OperatorWiring, by: PartitionBy) -> Mapping[Route[Any], Key]:

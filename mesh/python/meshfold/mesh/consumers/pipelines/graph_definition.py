@@ -5,24 +5,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec import structs
 
-from meshfold.core import EventStream, Route
+from meshfold.core import EventStream
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import TooLarge
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold.mesh.consumers.pipelines.live_inputs import subscribe
+from meshfold.mesh.consumers.pipelines.partition_inputs import PartitionInputs
 from meshfold.mesh.consumers.pipelines.reader_window import ReaderWindow
 from meshfold.mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold.mesh.consumers.pipelines.task import TaskSpec
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
 from meshfold.mesh.consumers.pipelines.task_inputs import TaskInputs
-from meshfold.mesh.consumers.runner import RunContext, TaskDefinition
+from meshfold.mesh.consumers.pipelines.whole_inputs import WholeInputs
+from meshfold.mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
+from meshfold.mesh.store import Origin, Position
 from meshfold.mesh.store.seeking import Seeking
 
 __all__ = ("GraphDefinition",)
@@ -66,6 +69,8 @@ async def _closing(graph: TaskGraph) -> AsyncGenerator[None]:
 class GraphDefinition(TaskDefinition):
     """A pipeline, a partition of one, or a queue."""
 
+    has_state = True
+
     def __init__(self, spec: TaskSpec) -> None:
         self._spec = spec
         self.name = spec.name
@@ -73,7 +78,8 @@ class GraphDefinition(TaskDefinition):
         self.inputs = spec.inputs
         self.outputs = spec.outputs
         self.state_bytes = spec.state_bytes
-        self.inbox_bytes = spec.inbox_bytes
+        self.partitioner = spec.partitioner
+        self.resets_state = spec.resets_state
         self.live_inputs = spec.live_inputs
         self.remote_ports = spec.remote_ports
         self._last_run = _EndedRun()
@@ -90,15 +96,37 @@ class GraphDefinition(TaskDefinition):
             scope.defer(stream.close)
         return streams
 
-    def with_idle_partition(self) -> Sequence[TaskDefinition] | None:
-        """See `TaskDefinition.with_idle_partition`."""
-        extended = self._spec.with_idle_partition
-        return None if extended is None else [GraphDefinition(spec) for spec in extended()]
+    def offset(self, saved: Mapping[str, bytes]) -> Position | None:
+        """See `TaskDefinition.offset`."""
+        head = TaskHead.of(self._spec, saved, 0)
+        return head.position_in(self.inputs, 0) if head.position else None
 
-    @property
-    def sources(self) -> tuple[Route[Any], ...]:
-        """See `TaskDefinition.sources`."""
-        return self._spec.sources or self.inputs
+    async def hand_over(
+        self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
+    ) -> dict[str, bytes]:
+        """See `TaskDefinition.hand_over`. The outputs keep their numbers."""
+        head = self._head(context, checkpoints)
+        declared = {route.address for route in self.outputs}
+        outputs = [output for output in checkpoints.state.outputs if output.address in declared]
+        await checkpoints.send(outputs, Origin.logical(checkpoints.origin_name, head.incarnation))
+        if offset is not None:
+            head.position = b"" if offset.position is None else offset.position.encode()
+            head.inputs = [route.address for route in self.inputs]
+            head.trial = None
+            if self.name.task in ("0", "main"):
+                head.counters["states_dropped"] = head.counters.get("states_dropped", 0) + 1
+        return head.parts
+
+    def _follow(self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph) -> TaskInputs:
+        spec = self._spec
+        head = graph.head
+        seeking = None if head.position or spec.start is None else Seeking.of(spec.start)
+        position = head.position_in(spec.inputs, 0 if spec.start is None else spec.start.since_ns)
+        if context.partitions is None:
+            follower = context.log.follow(spec.inputs, position, own=checkpoints.is_local)
+            return WholeInputs(context, graph, follower, seeking)
+        reader = context.partitions.open(int(self.name.task), checkpoints.state.parts, position, seeking)
+        return PartitionInputs(context, graph, reader)
 
     @contextlib.asynccontextmanager
     async def open(self, context: RunContext, checkpoints: Checkpoints) -> AsyncGenerator[GraphRunner]:
@@ -112,21 +140,17 @@ class GraphDefinition(TaskDefinition):
             head,
             checkpoints,
             context.me.clock.physical,
-            context.counters_of,
             context.records.problems,
         )
-        seeking = None if head.position or spec.start is None else Seeking.of(spec.start)
-        position = head.position_in(spec.inputs, 0 if spec.start is None else spec.start.since_ns)
         async with (
             _closing(graph),
-            context.log.follow(spec.inputs, position, own=checkpoints.is_local) as follower,
+            contextlib.aclosing(self._follow(context, checkpoints, graph)) as inputs,
             context.scope.child("run") as scope,
         ):
-            inputs = TaskInputs(context, follower, graph, seeking)
             if self.live_inputs:
                 streams = self._subscribe(context, scope) if self._streams is None else self._streams
                 await inputs.live.start(
-                    context, scope, self.live_inputs, streams, lambda: follower.read_until_s
+                    context, scope, self.live_inputs, streams, lambda: inputs.reader.read_until_s
                 )
             steps = StepRunner(
                 context.scope, context.turns, graph, inputs, self._judge_trial(head, checkpoints)
@@ -147,7 +171,6 @@ class GraphDefinition(TaskDefinition):
             finally:
                 numbers = checkpoints.state.number, checkpoints.last_sent
                 self._last_run = _EndedRun(numbers, steps.was_slow, error)
-                await inputs.close()
 
     def _head(self, context: RunContext, checkpoints: Checkpoints) -> TaskHead:
         head = TaskHead.of(self._spec, checkpoints.state.parts, context.me.clock.physical.now()[0])

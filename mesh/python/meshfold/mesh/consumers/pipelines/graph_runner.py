@@ -11,13 +11,13 @@ from meshfold.core import Graph
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import NotLeader, SchemaMismatch
 from meshfold.core.model.route_finder import RouteFinder
-from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold.mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
 from meshfold.mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold.mesh.consumers.packed import converted_pieces
+from meshfold.mesh.consumers.partitions.totals import Totals
 from meshfold.mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, CheckpointPace
-from meshfold.mesh.consumers.pipelines.packed import converted_pieces
 from meshfold.mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold.mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
@@ -32,7 +32,7 @@ __all__ = ("GraphRunner",)
 
 #: Seconds between two checkpoints while a timer waits, because the next run should know for how long.
 TIMER_COMMIT_S: Final = 5.0
-#: Seconds that a closing task may still spend on the events of its own node.
+#: Seconds that a closing task may still spend on the events of its own node, or on reaching the offset of the other partitions.
 DRAIN_S: Final = 1.0
 
 
@@ -71,7 +71,11 @@ class GraphRunner(TaskRunner):
         #: where the next run begins, if that is to be elsewhere
         self._moved_to: bytes | None = None
         self._committed_letters = len(graph.dead)
-        acknowledged = graph.spec.inputs if graph.spec.acknowledges else ()
+        self.totals = Totals(graph.spec.name.task, context.counters_of)
+        # Partitions acknowledge together.
+        acknowledged = (
+            graph.spec.inputs if graph.spec.kind == "pipeline" and context.partitions is None else ()
+        )
         self._pace = CheckpointPace(
             context.log, acknowledged, inputs.position, self._commit_now, graph.shortest_delay_s
         )
@@ -97,7 +101,7 @@ class GraphRunner(TaskRunner):
 
     def flow(self, node: str) -> list[FlowRow]:
         """See `TaskRunner.flow`."""
-        return self.inputs.flow(node)
+        return self.totals.flow(self.inputs.flow(node), self.counters.get("missed", 0))
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """See `Accounts.ended`."""
@@ -106,11 +110,8 @@ class GraphRunner(TaskRunner):
     async def run(self) -> None:
         """See `TaskRunner.run`."""
         checkpoints = self.checkpoints
-        head = self.state.head
-        has_lost_data = head.generation != checkpoints.generation or checkpoints.has_lost_entries
-        head.generation = checkpoints.generation
         try:
-            await self._send([*(self.task.store_lost() if has_lost_data else ()), *checkpoints.state.outputs])
+            await self._send(checkpoints.state.outputs)
             await first_of(
                 self._commit_all(),
                 self._read_all(),
@@ -158,13 +159,13 @@ class GraphRunner(TaskRunner):
     def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
         """See `TaskRunner.redrive`."""
         redriven = self.task.redrive([letter for letter in letters if self._can_take(letter)])
-        self.state.counters["redriven"] += len(redriven)
+        self.state.counters["redriven"] += self.totals.letters(redriven)
         return redriven
 
     def _can_take(self, letter: Letter) -> bool:
         spec = self.spec
         event = self.dead.event_of(letter)
-        if event is None or event.payload is None or event.route == spec.name.inbox:
+        if event is None or event.payload is None:
             return False
         known = RouteFinder((*spec.inputs, *spec.routes)).get(letter.address)
         return (
@@ -175,7 +176,7 @@ class GraphRunner(TaskRunner):
     def discard(self, letters: Sequence[Letter]) -> list[Letter]:
         """See `TaskRunner.discard`."""
         self.dead.remove(letters)
-        self.state.counters["discarded"] += len(letters)
+        self.state.counters["discarded"] += self.totals.letters(letters)
         return list(letters)
 
     async def seek(self, command: ConsumerCommand) -> None:
@@ -188,12 +189,12 @@ class GraphRunner(TaskRunner):
                 state.counters["skipped"] += skipped or 0
             else:
                 state.clear("all" if command.action == "reset" else "state")
+                self.inputs.rewound()
             if command.action == "reset":
                 del state.counters["missed"], state.counters["recovered"]
             target = moved(position, command)
             self._moved_to = b"" if target is None else target.encode()
             state.commands.seek = CommandResult(command.id, skipped)
-            state.head.begun = {}
             state.head.trial = None
             self._steps.stop()
 
@@ -208,15 +209,12 @@ class GraphRunner(TaskRunner):
 
     def progress(self, position: Position) -> TaskProgress:
         """See `TaskRunner.progress`."""
-        backlog = self.task.backlog()
         return TaskProgress(
-            input_counts(position, self.definition.sources),
-            queued=backlog.queued + self.inputs.shuffled_events,
-            missed=max(0, position.missed - self.state.counters["recovered"]),
-            dead=self.dead.events,
+            input_counts(position, self.definition.inputs),
+            queued=self.task.backlog(),
+            missed=self.totals.missed(position.missed, self.state.counters["recovered"]),
+            dead=self.dead_events(),
             caught_up=self.inputs.caught_up,
-            sent=dict(backlog.sent),
-            received=backlog.received,
         )
 
     def queue_details(self) -> QueueDetails | None:
@@ -237,13 +235,13 @@ class GraphRunner(TaskRunner):
         await done
 
     async def flush(self) -> None:
-        """See `TaskRunner.flush`. First it processes what its own node has just published."""
-        if self.checkpoints.is_local:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(DRAIN_S):
+        """See `TaskRunner.flush`. First it processes what `TaskInputs.drain` waits for."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_S):
+                if self.checkpoints.is_local:
                     await self._context.durable.committer.wait_for_outputs()
-                    await poll_until(lambda: not self.inputs.has_own_events)
-        if self._commit_at is not None or self.state.has_outputs:
+                await self.inputs.drain()
+        if self._commit_at is not None or self.state.has_outputs or self.inputs.has_moved:
             await self.commit()
 
     def check_room(self) -> None:
@@ -317,7 +315,8 @@ class GraphRunner(TaskRunner):
                 was_on_trial |= await steps.work_on(piece, self.commit, max(1, self._room_events()))
             elif self.inputs.caught_up:
                 steps.caught_up()
-            if steps.has_stopped or self._is_full() or (was_on_trial and self.state.head.trial is None):
+            has_passed_trial = was_on_trial and self.state.head.trial is None
+            if steps.has_stopped or self._is_full() or has_passed_trial or self.inputs.needs_checkpoint:
                 self._commit_in(0.0)
             elif (piece is not None and piece.needs_checkpoint) or done_bytes != self.inputs.done_bytes:
                 self._commit_in(self._pace.postpone())
@@ -359,7 +358,6 @@ class GraphRunner(TaskRunner):
         parts, outputs = self._capture(position)
         counters = dict(self.state.counters)
         waiting = len(self._waiting)
-        read_seq = self.inputs.done_seq
         read_bytes = self.inputs.done_bytes - self._committed_bytes
         events = self._steps.taken - self._committed_events
         self._committed_bytes += read_bytes
@@ -388,7 +386,7 @@ class GraphRunner(TaskRunner):
             self._commit_in(QUIET_S_MIN)
 
         # 5. Release the inputs.
-        self.checkpoints.consumed(read_seq, read_bytes)
+        self.inputs.committed(position)
         self._pace.committed(position, changed_bytes)
 
     def _capture(self, position: bytes) -> tuple[SavedParts, list[OutputBatch]]:
@@ -398,14 +396,14 @@ class GraphRunner(TaskRunner):
             parts, more = self.state.capture(position, whole=True)
             outputs += more
         self.state.leave_room(checkpoints.state.sizes(parts)[0])
-        return parts, outputs
+        return {**parts, **self.inputs.parts(checkpoints.state.parts)}, outputs
 
     async def _send(self, outputs: list[OutputBatch]) -> None:
         declared = {route.address for route in self.spec.outputs}
         if refused := sum(output.count for output in outputs if output.address not in declared):
             self.state.counters["refused"] += refused
         known = [output for output in outputs if output.address in declared]
-        await self.checkpoints.send(known, self.state.origin, self.task.store_lost)
+        await self.checkpoints.send(known, self.state.origin)
 
     def _report_missed(self, counters: dict[str, int]) -> None:
         if counters.get("missed", 0) > self.counters.get("missed", 0):

@@ -10,12 +10,12 @@ from meshfold.core import Graph, JoinInput, Route
 from meshfold.core.durations import EventDuration
 from meshfold.core.operators.expressions import Expr
 from meshfold.core.shapes.join_plan import JoinExplanation, JoinPlan
+from meshfold.mesh.base.partition_key import Key
 from meshfold.mesh.consumers.consumer import Consumer
 from meshfold.mesh.consumers.options import ConsumerOptions
 from meshfold.mesh.consumers.pipelines.definitions import pipeline_tasks
 from meshfold.mesh.consumers.pipelines.graph_definition import GraphDefinition
 from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring
-from meshfold.mesh.consumers.pipelines.shuffle import Key
 
 __all__ = ("MeshJoinPlan",)
 

@@ -16,8 +16,8 @@ from typing import Any, Final
 from meshfold.core import EventStream, Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import TransportTimeout
+from meshfold.mesh.consumers.piece import Piece
 from meshfold.mesh.consumers.pipelines.read_time import is_read_time, tell_read_time
-from meshfold.mesh.consumers.pipelines.task import Piece
 from meshfold.mesh.consumers.runner import RunContext
 
 __all__ = ("LiveInputs", "subscribe")

@@ -29,7 +29,8 @@ from meshfold.core.logs import get_logger
 from meshfold.core.operators.savepoints import Savepoints
 from meshfold.mesh.consumers.checkpoints.records import SavedParts
 from meshfold.mesh.consumers.options import ConsumerOptions
-from meshfold.mesh.consumers.pipelines.packed import convert_event, described, split_described
+from meshfold.mesh.consumers.packed import convert_event, described, split_described
+from meshfold.mesh.consumers.partitions.keys import Partitioner
 from meshfold.mesh.consumers.pipelines.program import SavedOperators
 from meshfold.mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepAttempts
 from meshfold.mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
@@ -38,7 +39,7 @@ from meshfold.mesh.consumers.pipelines.task_actors import TaskActors
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.security.capability import pattern_overlap
 
-__all__ = ("Build", "OperatorWiring", "OperatorsTask", "main_spec")
+__all__ = ("Build", "OperatorWiring", "OperatorsTask", "pipeline_spec")
 
 _log = get_logger("meshfold.mesh")
 
@@ -180,19 +181,25 @@ def _refuse_queues(name: str, graph: Graph, hooks: ConsumerHooks) -> None:
             )
 
 
-def main_spec(options: ConsumerOptions, wiring: OperatorWiring) -> TaskSpec:
-    """Return the only task of a pipeline without partitions."""
+def pipeline_spec(
+    options: ConsumerOptions,
+    wiring: OperatorWiring,
+    task: str = "main",
+    partitioner: Partitioner | None = None,
+) -> TaskSpec:
+    """Return a task of a pipeline: its only one, or a partition."""
     return TaskSpec(
-        TaskName(options.name, "main"),
+        TaskName(options.name, task),
         lambda context: OperatorsTask(context, wiring),
         wiring.inputs,
         wiring.outputs,
         wiring.routes,
-        "a pipeline without partitions",
+        "a pipeline",
         options.state_bytes,
         live_inputs=wiring.live_inputs,
         remote_ports=wiring.remote_ports,
-        acknowledges=True,
+        partitioner=partitioner,
+        resets_state=wiring.afresh,
         start=options.reading(),
     )
 

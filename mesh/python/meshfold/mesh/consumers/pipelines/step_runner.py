@@ -10,8 +10,8 @@ from typing import Any, Final
 from meshfold.core import Event
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import Subtasks
+from meshfold.mesh.consumers.piece import Piece
 from meshfold.mesh.consumers.pipelines.step_planner import SLOW_S, TRIES_MAX, StepPlanner
-from meshfold.mesh.consumers.pipelines.task import Clearing, Piece
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold.mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold.mesh.consumers.turns import Turns
@@ -61,11 +61,6 @@ class StepRunner:
         """Take no more events."""
         self.has_stopped = True
 
-    def clear(self, clearing: Clearing) -> None:
-        """Have the task start afresh. Raises as `Task.clear`."""
-        self._graph.clear(clearing)
-        self.stop()
-
     def caught_up(self) -> None:
         """Note that no event waits."""
         self._planner.caught_up()
@@ -80,13 +75,13 @@ class StepRunner:
         if paused_s := self._graph.paused_s:
             # A command may change what is next meanwhile, so the caller has to ask again.
             await asyncio.sleep(max(paused_s, SLEEP_S_MIN))
-        elif piece.clearing is not None:
-            await self._in_loop(partial(self._clear, piece.clearing))
         elif piece.action is not None:
             await self._in_loop(partial(self._act, piece.action))
         elif piece.unusable:
             events = piece.events[: self._graph.dead.room_for(piece.events)]
-            await self._in_loop(partial(self._bury, events, piece.description, piece.unusable))
+            await self._in_loop(
+                partial(self._bury, events, piece.description, piece.unusable, piece.is_shared)
+            )
         elif self._graph.task.calls_functions:
             return await self._step(piece.events[:events_max], commit)
         else:
@@ -128,18 +123,19 @@ class StepRunner:
             if not self.has_stopped:
                 await self._turns.run(step)
 
-    def _clear(self, clearing: Clearing) -> None:
-        self._inputs.done(1)
-        self.clear(clearing)
-
     def _act(self, action: Callable[[], None]) -> None:
         self._graph.advance()
         if self._graph.task.act(action):
             self._inputs.done(1)
 
-    def _bury(self, events: list[Event[Any]], description: bytes, reason: str) -> None:
+    def _bury(
+        self, events: list[Event[Any]], description: bytes, reason: str, is_shared: bool = False
+    ) -> None:
         for event in events:
-            self._graph.task.bury(event, description, reason)
+            if is_shared:
+                self._graph.dead.add(event, description, reason, is_shared=True)
+            else:
+                self._graph.task.bury(event, description, reason)
         self._inputs.done(len(events))
 
     async def _step(self, waiting: list[Event[Any]], commit: Callable[[], Awaitable[None]]) -> bool:

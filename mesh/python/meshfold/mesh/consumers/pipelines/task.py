@@ -6,13 +6,13 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal
 
 from meshfold.core import Event, Graph, Route
-from meshfold.core.errors import SchemaMismatch
 from meshfold.core.kernel.consumer_hooks import RemotePort
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold.mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold.mesh.consumers.partitions.keys import Partitioner
 from meshfold.mesh.consumers.pipelines.reader_window import ReaderWindow
 from meshfold.mesh.consumers.pipelines.task_clock import TaskClock
 from meshfold.mesh.member.work_names import TaskName
@@ -20,14 +20,10 @@ from meshfold.mesh.protocol.consumers import ConsumerKind, QueueDetails
 from meshfold.mesh.store.options import ReadOptions
 
 __all__ = (
-    "Backlog",
     "Clearing",
-    "Piece",
-    "StoredSpan",
     "Task",
     "TaskContext",
     "TaskSpec",
-    "waiting_for_program",
 )
 
 #: The shortest time between two commits of a graph, in seconds. Outputs of this time share a commit.
@@ -35,51 +31,6 @@ COMMIT_S: Final = 0.02
 
 #: What a task forgets when it starts afresh: the state of its operators, or its dead letters too.
 Clearing = Literal["state", "all"]
-
-
-class StoredSpan(NamedTuple):
-    """When a batch was stored, by the broker's clock."""
-
-    #: the time of the entry that was read before it, and that of its own last entry
-    after_ns: int
-    until_ns: int
-
-
-class Backlog(NamedTuple):
-    """See `TaskProgress`."""
-
-    queued: int = 0
-    sent: Mapping[str, int] = {}
-    received: int | None = None
-
-
-_NEVER: Final = StoredSpan(0, 0)
-
-
-@dataclass(frozen=True, slots=True)
-class Piece:
-    """The next thing for a task to do: take some events, make dead letters of them, start afresh, or call `action`."""
-
-    events: list[Event[Any]]
-    #: why the events cannot be used, if so, and the description of the schema that their values have then
-    unusable: str = ""
-    description: bytes = b""
-    clearing: Clearing | None = None
-    action: Callable[[], None] | None = None
-    #: in a partition: when its events were stored as inputs, and whether it has come through the inbox
-    stored: StoredSpan = _NEVER
-    is_shuffled: bool = False
-    #: the side inputs that its shuffle did not read
-    lacking: tuple[Route[Any], ...] = ()
-    #: the address of its side input, if this version does not have that. The task passes over it
-    unknown_input: str = ""
-    #: False if the next run does not need to know of it
-    needs_checkpoint: bool = True
-
-    @property
-    def size(self) -> int:
-        """How far it moves the task on."""
-        return 1 if self.clearing or self.action else len(self.events)
 
 
 class Task(ABC):
@@ -95,8 +46,6 @@ class Task(ABC):
 
     def __init__(self, context: TaskContext) -> None:
         self._context = context
-        #: when its current or last batch was stored
-        self.stored = _NEVER
         #: of its outputs that wait for a reader on another node
         self.windows: list[ReaderWindow] = []
 
@@ -153,17 +102,6 @@ class Task(ABC):
         :raises WiringError: if this kind of task cannot
         """
 
-    def unpack(self, events: list[Event[Any]]) -> list[Piece]:
-        """Return what is to be done for the events of a stored batch. It must not change the state.
-
-        :raises SchemaMismatch: from `waiting_for_program`
-        """
-        return [Piece(events)]
-
-    def finished_batch(self) -> None:
-        """Note that all pieces of the last `unpack` are done."""
-        return
-
     def bury(self, event: Event[Any], description: bytes, reason: str, attempts: int = 0) -> None:
         """Make a dead letter of an event whose value has the described schema."""
         self._context.dead.add(event, description, reason, attempts=attempts)
@@ -184,9 +122,9 @@ class Task(ABC):
         """Return figures of the present, for the metrics."""
         return self._context.dead.gauges()
 
-    def backlog(self) -> Backlog:
+    def backlog(self) -> int:
         """Return what its lag has besides the events that it has not read."""
-        return Backlog()
+        return 0
 
     def queue_details(self) -> QueueDetails | None:
         """See `TaskRunner.queue_details`."""
@@ -201,10 +139,6 @@ class Task(ABC):
         """Note that the last `save` was committed with these outputs."""
         return
 
-    def store_lost(self) -> list[OutputBatch]:
-        """Note that the broker has lost data. Return the outputs that have no outbox, and must be stored again."""
-        return []
-
 
 @dataclass(frozen=True, slots=True)
 class TaskContext:
@@ -217,8 +151,6 @@ class TaskContext:
     counters: Counter[str]
     #: saved with the state, too
     dead: DeadLetters
-    #: returns the last reported counters of another task of the work; none while it does not run
-    counters_of: Callable[[str], Mapping[str, int]]
     #: that of the graph. The task gets no event while it is paused
     clock: TaskClock
 
@@ -238,27 +170,13 @@ class TaskSpec:
     #: limit for the state and the outputs of one commit
     state_bytes: int
     commit_s: float = COMMIT_S
-    #: of a shuffle: returns all tasks of its work with one more partition, which an earlier version may have had
-    with_idle_partition: Callable[[], list[TaskSpec]] | None = None
-    #: of a partition: the inputs of its work that have no key
-    side_inputs: tuple[Route[Any], ...] = ()
-    #: of a partition: the size of its inbox
-    inbox_bytes: int = 0
     #: the inputs without an offset; see `live_inputs.py`
     live_inputs: tuple[Route[Any], ...] = ()
     #: the inputs and outputs that connect its actors to other nodes
     remote_ports: tuple[RemotePort, ...] = ()
-    #: whether its checkpoints answer the producers that wait for `until="stored"`
-    acknowledges: bool = False
     kind: ConsumerKind = "pipeline"
-    #: of a partition: the inputs of its shuffle
-    sources: tuple[Route[Any], ...] = ()
+    #: see `TaskDefinition`
+    partitioner: Partitioner | None = None
+    resets_state: bool = False
     #: where it begins without a checkpoint; None is the first stored event
     start: ReadOptions | None = None
-
-
-def waiting_for_program(route: str, why: str) -> SchemaMismatch:
-    """Return the error for an event that another version of the program can probably use. The task waits in front of it."""
-    return SchemaMismatch(
-        why, fix="deploy the version that reads it, or roll its producer back", route=route, waits=True
-    )

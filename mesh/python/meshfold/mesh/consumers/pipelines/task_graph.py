@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -20,7 +20,8 @@ from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold.mesh.consumers.commands import AppliedCommands
 from meshfold.mesh.consumers.dead_letters import DeadLetters
-from meshfold.mesh.consumers.pipelines.side_inputs import SideInputs
+from meshfold.mesh.consumers.partitions.assignment import has_run
+from meshfold.mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold.mesh.consumers.pipelines.step_planner import Trial
 from meshfold.mesh.consumers.pipelines.task import Clearing, TaskContext, TaskSpec
 from meshfold.mesh.consumers.pipelines.task_clock import TaskClock
@@ -51,12 +52,8 @@ class TaskHead(msgspec.Struct, array_like=True):
     #: the last event number of each route, in the order in which the graph got to know them
     numbers: dict[str, int] = {}
     counters: dict[str, int] = {}
-    #: of the store, at the start of the term
-    generation: str = ""
     #: the addresses of the inputs that the position is about
     inputs: list[str] = []
-    #: how much is done of the batches of an inbox that the position is still before; see `TaskInputs`
-    begun: dict[str, int] = {}
     #: the step that follows this commit, if it is a trial
     trial: Trial | None = None
 
@@ -67,7 +64,7 @@ class TaskHead(msgspec.Struct, array_like=True):
         :raises WiringError: if the state is that of another kind of work
         :raises StoreDamaged: if it has no valid head
         """
-        if not saved:
+        if not has_run(saved):
             return cls(spec.shape, os.urandom(8), wall_ns)
         if _HEAD not in saved:
             name = spec.name.work
@@ -88,6 +85,11 @@ class TaskHead(msgspec.Struct, array_like=True):
                 item=spec.name.work,
             )
         return head
+
+    @property
+    def parts(self) -> dict[str, bytes]:
+        """Its part of a checkpoint."""
+        return {_HEAD: msgspec.msgpack.encode(self)}
 
     def position_in(self, inputs: Sequence[Route[Any]], since_ns: int | None) -> Position:
         """Return where to read on. With a new input that is the first stored event; those that were read are left out.
@@ -114,10 +116,9 @@ class TaskGraph:
         head: TaskHead,
         checkpoints: Checkpoints,
         clock: Clock,
-        counters_of: Callable[[str], Mapping[str, int]],
         problems: Problems | None = None,
     ) -> None:
-        saved = checkpoints.state.joined()
+        saved = checkpoints.state.joined() if has_run(checkpoints.state.parts) else {}
         self.spec = spec
         self.head = head
         self._checkpoints = checkpoints
@@ -134,7 +135,6 @@ class TaskGraph:
             (*spec.inputs, *spec.routes), saved, checkpoints.limit_bytes, lambda: clock.now()[0] // 1_000_000
         )
         self.commands = AppliedCommands.of(saved)
-        self.side_inputs = SideInputs(spec.side_inputs, saved)
         #: bytes for the outputs of one step. A commit is due when they are used, so it has at most twice as many
         self.room_bytes = 0
         self.leave_room(sum(map(len, saved.values())))
@@ -148,7 +148,7 @@ class TaskGraph:
         routes = self._declare_routes()
         # What a task publishes while it is made counts only the first time.
         self._taps = {} if saved else self._attach_taps()
-        self.task = spec.make(TaskContext(graph, saved, self.counters, self.dead, counters_of, self._clock))
+        self.task = spec.make(TaskContext(graph, saved, self.counters, self.dead, self._clock))
         self._clock.flows = self.task.has_workers
         if saved:
             for route, number in routes:
@@ -199,7 +199,6 @@ class TaskGraph:
     def clear(self, clearing: Clearing) -> None:
         """Have the task start afresh after the next commit. Raises as `Task.clear`."""
         self.task.clear(clearing)
-        self.side_inputs.clear()
         if clearing == "all":
             self.dead.remove(self.dead.find())
 
@@ -237,6 +236,8 @@ class TaskGraph:
         outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap)]
         head.steady_ns = self._clock.now()[1]
         head.position = position
+        if self.spec.partitioner is not None:
+            self.counters[SHARED_LETTERS] = self.dead.shared_events
         head.counters = dict(self.counters)
         # The numbers of routes that only another version has are kept for it.
         routes = (route for route in known_routes(self.graph) if self._is_numbered(route))
@@ -245,8 +246,7 @@ class TaskGraph:
             **parts,
             **self.dead.save(whole=whole),
             **self.commands.parts,
-            **self.side_inputs.parts,
-            _HEAD: msgspec.msgpack.encode(head),
+            **head.parts,
         }, outputs
 
     def _is_numbered(self, route: Route[Any]) -> bool:

@@ -22,7 +22,7 @@ from meshfold.core.errors import DecodeError, SchemaMismatch, WiringError, Would
 from meshfold.core.flow.mailbox import GroupSnapshot
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch
 from meshfold.mesh.consumers.dead_letters import Letter
-from meshfold.mesh.consumers.pipelines.task import Backlog, Clearing, Task, TaskContext, TaskSpec
+from meshfold.mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
 from meshfold.mesh.consumers.queues.answers import QueueAnswers
 from meshfold.mesh.consumers.queues.cancellations import Cancellations
 from meshfold.mesh.consumers.queues.conversion import converted, obstacle
@@ -459,9 +459,9 @@ class QueueTask(Task):
         """Return the number of jobs, of dead letters and of consumers."""
         return super().gauges() | {"jobs": self._table.depth, "consumers": len(self._members)}
 
-    def backlog(self) -> Backlog:
+    def backlog(self) -> int:
         """Return the jobs that wait or are leased."""
-        return Backlog(queued=self._table.depth + len(self._entering))
+        return self._table.depth + len(self._entering)
 
     def queue_details(self) -> QueueDetails:
         """Return the present state."""

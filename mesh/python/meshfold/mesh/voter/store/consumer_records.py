@@ -33,6 +33,7 @@ from meshfold.mesh.protocol.consumers import (
     CONSUMER_LIST,
     CONSUMER_PRODUCER,
     CONSUMER_REGISTER,
+    CONSUMER_TASKS,
     ConsumerCommand,
     ConsumerKind,
     ConsumerName,
@@ -43,6 +44,7 @@ from meshfold.mesh.protocol.consumers import (
     PendingCommand,
     ProducingTask,
     RegisterTask,
+    SetTasks,
     SubmitCommand,
     TaskPage,
     TaskProgress,
@@ -92,6 +94,7 @@ class ConsumerRecords:
         self._state = state
         self._changing_commands = asyncio.Lock()
         handlers.serve(CONSUMER_REGISTER, self._register)
+        handlers.serve(CONSUMER_TASKS, self._set_tasks)
         handlers.serve(CONSUMER_LIST, self._list)
         handlers.serve(CONSUMER_COMMAND, self._submit)
         handlers.serve(CONSUMER_FORGET, self._forget)
@@ -150,6 +153,28 @@ class ConsumerRecords:
                 return PendingCommand(None)
         return PendingCommand(command)
 
+    async def _set_tasks(self, sender: Identity, query: SetTasks) -> Nothing:
+        require_work(self._book, sender, query.name, Action.OWN)
+        values = await self._values(task_key(query.name, "", ""))
+        async with self._changing_commands:
+            if (command := next(filter(None, map(self._command, values)), None)) is not None:
+                for task in query.tasks:
+                    await self._log.put(
+                        COMMANDS + task_key(query.name, "", task), msgspec.msgpack.encode(command)
+                    )
+            for key, value in values.items():
+                record = _decode(value)
+                if record.task not in query.tasks and not record.is_removed and record.token < query.token:
+                    removed = msgspec.structs.replace(record, token=query.token, is_removed=True)
+                    await self._log.put(TASKS + key, msgspec.msgpack.encode(removed))
+                    await self._log.delete(COMMANDS + key)
+        return NOTHING
+
+    def has_task(self, name: TaskName) -> bool:
+        """Return whether a task with failover has run, and its consumer still has it."""
+        saved = self._log.state.values.get(TASKS + task_key(name.work, "", name.task))
+        return saved is not None and not _decode(saved.value).is_removed
+
     def _may_list(self, sender: Identity, record: TaskRecord) -> bool:
         return may_list_consumer(self._book, sender, record.name, record.routes)
 
@@ -157,7 +182,11 @@ class ConsumerRecords:
         tasks: list[ListedTask] = []
         size_bytes = 0
         for key, value in (await self._values(query.name and f"{query.name} ")).items():
-            if key > query.after and self._may_list(sender, record := _decode(value)):
+            if (
+                key > query.after
+                and not (record := _decode(value)).is_removed
+                and self._may_list(sender, record)
+            ):
                 tasks.append(self._listed(key, record))
                 size_bytes += len(value)
                 if len(tasks) == PAGE_ROUTES_MAX or size_bytes >= PAGE_BYTES:
@@ -210,12 +239,8 @@ class ConsumerRecords:
 
     async def _submit(self, sender: Identity, query: SubmitCommand) -> Nothing:
         records = await self._controlled(sender, query.consumer, query.action)
-        readers = {key: record for key, record in records.items() if record.progress.received is None}
+        readers = {key: record for key, record in records.items() if not record.is_removed}
         name = query.consumer.name
-        if not readers:
-            raise WiringError(
-                f"the task that reads the inputs of {name} is not known", fix="start it", item=name
-            )
         async with self._changing_commands:
             for key, record in readers.items():
                 _require_support(record.kind, query)
@@ -225,8 +250,10 @@ class ConsumerRecords:
                         fix="start it first, or withdraw that command with `meshfold consumer forget`",
                         item=name,
                     )
-            for key, record in readers.items():
-                await self._log.put(COMMANDS + key, msgspec.msgpack.encode(self._resolved(query, record)))
+            # Nothing is awaited, so all partitions get the same end of the inputs.
+            commands = {key: self._resolved(query, record) for key, record in readers.items()}
+            for key, command in commands.items():
+                await self._log.put(COMMANDS + key, msgspec.msgpack.encode(command))
         return NOTHING
 
     def _resolved(self, query: SubmitCommand, record: TaskRecord) -> ConsumerCommand:

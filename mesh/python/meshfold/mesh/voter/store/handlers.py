@@ -147,15 +147,16 @@ class StoreHandlers:
         handlers.serve(DURABLE_TRIM, self.trim)
         handlers.serve(DURABLE_PURGE, self.purge)
         handlers.serve(DURABLE_STORE, self.store)
-        ConsumerRecords(
+        self._tasks = ConsumerRecords(
             trust.book, records.audit, handlers, log, self._quotas, self._require, self._stored.state
         )
 
     def journals(self) -> list[str]:
-        """Return the addresses of the journals of all tasks. Empty unless this voter leads."""
+        """Return the addresses of the journals of all tasks that consumers have. Empty unless this voter leads."""
         if self._catalog.leading_term() is None:
             return []
-        return list(filter(TaskName.of_journal, self._catalog.addresses(JOURNALS)))
+        tasks = {address: TaskName.of_journal(address) for address in self._catalog.addresses(JOURNALS)}
+        return [address for address, task in tasks.items() if task is not None and self._tasks.has_task(task)]
 
     def start(self, scope: Scope) -> None:
         """Keep the stream from now on, whenever this voter leads."""

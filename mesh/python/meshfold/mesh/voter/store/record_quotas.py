@@ -33,11 +33,10 @@ __all__ = ("RecordQuotas", "account_for")
 POOL_BYTES: Final = 128 * 1024 * 1024
 READERS_MAX: Final = 32_768
 NO_ROLE_BYTES: Final = 6 * 1024 * 1024
-#: The charge for a route without its schemas, for a task, and for each of its inputs and partitions. Their counters vary in size.
+#: The charge for a route without its schemas, for a task, and for each of its inputs. Their counters vary in size.
 ROUTE_BYTES: Final = 512
 READER_BYTES: Final = 512
 INPUT_BYTES: Final = 128
-PARTITION_BYTES: Final = 32
 #: Up to this size the record of a writer is always replaced, because renewed grants must not stop it.
 WRITER_BYTES: Final = 4096
 
@@ -71,7 +70,6 @@ def _charges(key: str, value: bytes) -> list[_Charge]:
         task = msgspec.msgpack.decode(value, type=TaskRecord)
         member = member_of(task.node)
         size_bytes = READER_BYTES + sum(INPUT_BYTES + len(route) for route in task.routes)
-        size_bytes += PARTITION_BYTES * len(task.progress.sent)
         return [_Charge(member, "readers", 1), _Charge(member, "bytes", size_bytes)]
     return []
 

@@ -1,4 +1,4 @@
-"""Packed events in the state of a task and between tasks. They are saved with the description of their schema."""
+"""Packed events in the state of a task. They are saved with the description of their schema."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from meshfold.core import Event, Route
 from meshfold.core.errors import DecodeError, SchemaMismatch
 from meshfold.core.schema import rewrite_payloads
 from meshfold.core.schema.contract import Convert
-from meshfold.mesh.consumers.pipelines.task import Piece
+from meshfold.mesh.consumers.piece import Piece
 
 __all__ = ("convert_event", "converted_pieces", "described", "split_described")
 

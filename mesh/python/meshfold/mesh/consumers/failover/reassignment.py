@@ -1,0 +1,194 @@
+"""`Reassignment`: lets a node run tasks only under the assignment of keys that it declares, and changes that when all nodes agree.
+
+A node that finds another assignment, or none, **waits**: it runs no task of the consumer. When all candidates wait, the one with the
+lowest name takes the leases of all tasks, and does a `Handover`. The others try again when they see a task with a new epoch.
+
+Invariant: versions with different assignments never run at the same time. The leases ensure that; the roster only keeps them from
+taking turns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Final
+
+from meshfold.core.concurrency.tasks import all_of
+from meshfold.core.errors import Fenced, MeshfoldError, NotLeader
+from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold.mesh.consumers.failover.handover import (
+    PENDING,
+    AssignmentChange,
+    ClaimedTask,
+    Handover,
+    find_change,
+)
+from meshfold.mesh.consumers.failover.roster import Roster
+from meshfold.mesh.consumers.options import PARTITIONS_MAX, ConsumerOptions
+from meshfold.mesh.consumers.partitions.assignment import Assignment, task_names
+from meshfold.mesh.consumers.runner import RunContext, TaskDefinition
+from meshfold.mesh.consumers.supervisor import RETRY_S, may_pass
+from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.protocol.consumers import CONSUMER_TASKS, SetTasks
+
+__all__ = ("Reassignment",)
+
+#: Seconds after which it is a warning that this node waits for others.
+WAITING_S: Final = 10.0
+
+
+class Reassignment:
+    """That of one consumer on one node.
+
+    :param first: its first task
+    :param claim: wins the lease of a task, and reads its checkpoint
+    :param changed: called when this node begins or ceases to wait
+    """
+
+    def __init__(
+        self,
+        context: RunContext,
+        options: ConsumerOptions,
+        first: TaskDefinition,
+        roster: Roster,
+        claim: Callable[[TaskDefinition], AbstractAsyncContextManager[Checkpoints]],
+        changed: Callable[[], object],
+    ) -> None:
+        self._context = context
+        self._options = options
+        self._first = first
+        self._roster = roster
+        self._claim = claim
+        self._changed = changed
+        #: while this node waits: the epochs that it cannot run, and since when
+        self._unfit: set[int] | None = None
+        self._since = 0.0
+        self._job: asyncio.Task[object] | None = None
+        self._has_leases = False
+
+    @property
+    def waits(self) -> bool:
+        """Whether this node runs no task."""
+        return self._unfit is not None
+
+    def wait(self, epoch: int = 0) -> None:
+        """Run no task, because of a checkpoint with this epoch."""
+        if self._unfit is None:
+            self._unfit = {epoch, *self._roster.epochs}
+            self._since = self._context.scope.loop.time()
+            self._changed()
+
+    async def admit(self, task: TaskDefinition, checkpoints: Checkpoints) -> int:
+        """Return the epoch of a task that may run from its checkpoint.
+
+        :raises NotLeader: if this node has to wait
+        :raises WiringError: if the checkpoint has another assignment, and the program wants to keep its state
+        """
+        saved = checkpoints.state.parts
+        assignment = Assignment.of(saved)
+        if not (task.kind == "queue" or await self._fits(task, assignment, checkpoints)):
+            self.wait(assignment.epoch)
+            raise NotLeader(
+                f"{task.name.text} waits for its assignment", group=task.name.election, leader=None
+            )
+        return assignment.epoch
+
+    async def _fits(self, task: TaskDefinition, assignment: Assignment, checkpoints: Checkpoints) -> bool:
+        saved = checkpoints.state.parts
+        if PENDING in saved:
+            return False
+        if not saved:
+            return task.partitioner is None and not await self._has_journal("0")
+        change = await find_change(self._context, assignment, [saved])
+        change.require_permission(task)
+        return not change.moves_keys and not change.is_rewritten
+
+    async def _has_journal(self, task: str) -> bool:
+        return await self._context.log.state(TaskName(self._options.name, task).journal) is not None
+
+    def follow_roster(self, *, is_idle: bool) -> None:
+        """Act on the last reports.
+
+        :param is_idle: whether all campaigns of this node have ended
+        :raises WiringError: as `admit`, if other nodes run another number of partitions
+        """
+        roster = self._roster
+        if (other := roster.other_partitions) is not None and self._first.kind != "queue":
+            AssignmentChange(other, self._options.partitions or 0).require_permission(self._first)
+            self.wait()
+        if self._job is not None and not self._job.done():
+            if not (self._has_leases or roster.is_first_of_all_waiting):
+                self._job.cancel()
+        elif self._unfit is not None and not roster.epochs <= self._unfit:
+            self._resume()
+        elif self._unfit is not None and is_idle and roster.is_first_of_all_waiting:
+            self._job = self._context.scope.spawn("assigning the keys", self._reassign())
+        self._report_waiting()
+
+    def _resume(self) -> None:
+        self._unfit = None
+        self._changed()
+
+    def _report_waiting(self) -> None:
+        problems = self._context.records.problems
+        name = self._options.name
+        others = ", ".join(self._roster.active_nodes)
+        if self.waits and others and self._context.scope.loop.time() > self._since + WAITING_S:
+            problems.report(
+                f"assignment of {name}",
+                f"this node runs no task of {name}, because {others} declare other partitions or another `by`",
+                fix="deploy the same version on all nodes",
+                severity="warning",
+            )
+        else:
+            self.close()
+
+    def close(self) -> None:
+        """End its warning. Idempotent."""
+        self._context.records.problems.clear(f"assignment of {self._options.name}")
+
+    async def _reassign(self) -> None:
+        scope = self._context.scope
+        try:
+            await self._hand_over()
+        except MeshfoldError as error:
+            if not (may_pass(error) or isinstance(error, Fenced | NotLeader)):
+                raise
+            self._has_leases = False
+            scope.report("assignment", f"the consumer {self._options.name} cannot run: {error}")
+            await asyncio.sleep(RETRY_S)
+        else:
+            self._resume()
+        finally:
+            self._has_leases = False
+            scope.clear("assignment")
+
+    async def _hand_over(self) -> None:
+        names = await self._task_names()
+        tasks = [self._first.renamed(name) for name in names]
+        async with contextlib.AsyncExitStack() as stack:
+            claimed = await all_of(stack.enter_async_context(self._claim(task)) for task in tasks)
+            if await self._task_names() != names:
+                raise NotLeader(
+                    "another version has declared further tasks", group=self._options.name, leader=None
+                )
+            self._has_leases = True
+            handed = dict(zip(names, map(ClaimedTask, tasks, claimed), strict=True))
+            await Handover(self._context, self._options, handed).run(self._announce)
+
+    async def _task_names(self) -> list[str]:
+        """Return the declared tasks, and all others that have a journal."""
+        partitions = self._options.partitions or 0
+        names = task_names(partitions)
+        if partitions and await self._has_journal("main"):
+            names.append("main")
+        for number in range(partitions, PARTITIONS_MAX):
+            if not await self._has_journal(str(number)):
+                break
+            names.append(str(number))
+        return names
+
+    async def _announce(self, tasks: Sequence[str], epoch: int) -> None:
+        await self._context.voters.ask(CONSUMER_TASKS, SetTasks(self._options.name, list(tasks), epoch))

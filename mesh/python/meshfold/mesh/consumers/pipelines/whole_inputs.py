@@ -1,0 +1,68 @@
+"""`WholeInputs`: the inputs of a task that gets all their events, from a follower of its own."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from meshfold.mesh.base.polling import poll_until
+from meshfold.mesh.consumers.batch_decoder import BatchDecoder
+from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold.mesh.consumers.pipelines.task_inputs import BatchInHand, TaskInputs
+from meshfold.mesh.consumers.runner import RunContext
+from meshfold.mesh.store import Follower, Position
+from meshfold.mesh.store.seeking import Seeking
+
+__all__ = ("WholeInputs",)
+
+#: Seconds between two checks for redrives in a task whose only sources are actors.
+NO_INPUTS_S: Final = 1.0
+
+
+class WholeInputs(TaskInputs):
+    """Those of a pipeline without partitions, or of a queue.
+
+    :param seeking: the search for its first event, if it has not begun yet
+    """
+
+    def __init__(
+        self, context: RunContext, graph: TaskGraph, follower: Follower, seeking: Seeking | None
+    ) -> None:
+        super().__init__(context, graph, follower)
+        self._follower = follower
+        self._seeking = seeking
+        self._log = context.log
+        self._decoder = BatchDecoder(context.log, graph.spec.inputs, context.records.refusals.reject)
+
+    @property
+    def caught_up(self) -> bool:
+        """See `TaskInputs.caught_up`."""
+        return not self._graph.spec.inputs or (self._in_hand is None and self._follower.is_drained)
+
+    @property
+    def is_seeking(self) -> bool:
+        """See `TaskInputs.is_seeking`."""
+        return self._seeking is not None
+
+    async def drain(self) -> None:
+        """Wait for the events that its own node has just published."""
+        if self._follower.reads_outboxes:
+            await poll_until(lambda: self._in_hand is None and not self._follower.has_own_rows)
+
+    def _position_before(self, in_hand: BatchInHand, read: Position) -> Position:
+        return read.before(in_hand.anchor, in_hand.batch.source, *in_hand.unfinished)
+
+    async def _poll(self) -> None:
+        follower = self._follower
+        anchor = follower.position.anchor
+        if not self._graph.spec.inputs:
+            await asyncio.sleep(NO_INPUTS_S)
+        elif (seeking := self._seeking) is not None:
+            if await seeking.poll(follower):
+                self._seeking = None
+                self._in_hand = None if seeking.start is None else BatchInHand(*seeking.start)
+        elif (batch := await follower.poll(join=not self._log.jetstream.uplink.is_slow)) is not None:
+            self._in_hand = BatchInHand(batch, anchor)
+
+    async def _decode(self, in_hand: BatchInHand) -> None:
+        self._begin(in_hand, await self._decoder.decode(in_hand.batch))
