@@ -112,6 +112,25 @@ async def test_another_function_is_refused_at_different_offsets_and_the_advice_w
     assert sorted(plant.results) == list(range(COUNT + 1))
 
 
+async def test_another_function_is_deployed_while_events_arrive(plant: Plant) -> None:
+    """The last old node ends all partitions at one offset."""
+
+    async def publish() -> None:
+        for number in range(COUNT):
+            await plant.source.publish(NUMBERS, number)
+            await asyncio.sleep(0.15)
+
+    async def deploy() -> None:
+        for worker in ("w1", "w2"):
+            await plant.mesh.advance(2.5)
+            await plant.deploy(version(3, lambda number: f"#{number % 5}", reset_state=True), worker)
+
+    await plant.workers(version(3), version(3))
+    await asyncio.gather(publish(), deploy())
+    await plant.is_well()
+    assert sorted(plant.results, key=remainder) == sorted(range(COUNT), key=remainder)
+
+
 async def test_a_handler_changes_its_partitions_and_keeps_its_dead_letters(plant: Plant) -> None:
     handled: list[int] = []
     broken = set(range(1, 9))
