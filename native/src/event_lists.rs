@@ -184,6 +184,9 @@ pub(crate) fn push_events(
             Ok(())
         })?;
     }
+    // These events have reserved no credit, so the ends of their turns have resumed nothing. But they may have been the
+    // partners of waiting events, whose senders have room now.
+    graph.let_on(py)?;
     Ok(refused)
 }
 

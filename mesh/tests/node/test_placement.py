@@ -310,6 +310,28 @@ def test_two_stored_inputs_that_wait_for_each_other_do_not_stall(nodes: Nodes) -
         assert found == [100, 101, 102, 103]
 
 
+def test_results_that_wait_for_an_event_of_another_input_do_not_stop_the_reading(nodes: Nodes) -> None:
+    class Pair(Actor):
+        in_ = In(tuple[int, int], capacity=1)
+        other = In(int, capacity=1)
+        out = Out(int)
+        wait = "zip"
+
+        def run(self, tick: Tick[Any]) -> None:
+            tick.done(out=tick[self.in_][0] + tick[self.other])
+
+    inner = counting(20)
+    inner.add("pair", Pair, on="desk")
+    inner.connect("b.out", "pair.in")
+    with closing(Saved(nodes, "partner", inner)) as saved:
+        others = saved.link("pair.other", int, is_input=True)
+        saved.start()
+        eventually(lambda: saved.results["b.out"])
+        for _ in range(20):
+            nodes[0].publish(others, 100).result()
+        eventually(lambda: saved.results["pair.out"] == list(range(100, 120)), saved.results)
+
+
 def counting(count: int, **options: Any) -> Network:
     """Return a chain with so many initial events."""
     inner = chain(**options)

@@ -12,6 +12,7 @@ from meshfold._native import (
     StageInfo,
     has_busy_operator,
     has_results,
+    is_busy,
     known_routes,
     now_ns,
     pack_event,
@@ -221,6 +222,12 @@ class OperatorsTask(Task):
         wiring.build(self._graph)
         self._actors = actors = TaskActors(self._graph, hooks, context.saved)
         self.has_workers = actors.has_workers
+        #: by their numbers. The queue of a connection does nothing by itself
+        self._operator_outputs = {
+            info.id: [] if info.sink is None else [info.sink]
+            for info in self._graph.operators()
+            if info.label != "connect"
+        } | actors.outputs
         savepoints = Savepoints(self._graph, hooks, actors.exempt, actors.templates)
         listed_under = (*wiring.inputs, *wiring.outputs, *wiring.routes)[0]
         self._attempts = StepAttempts(context, savepoints, hooks, actors.policies, listed_under)
@@ -264,11 +271,23 @@ class OperatorsTask(Task):
         if self._next_initial() is not None:
             return False
         inputs = (*self._wiring.inputs, *self._wiring.live_inputs)
-        return not self._makes_room() or all(room_for(graph, route) for route in inputs)
+        return all(room_for(graph, route) for route in inputs) or not self._makes_room()
 
     def _makes_room(self) -> bool:
-        """Whether a full input can get room without further events."""
-        return has_busy_operator(self._graph) or any(window.is_full for window in self.windows)
+        """Whether a full input can get room without further events.
+
+        An operator whose results have no room does not count. They may wait for an actor that needs the next event of another input.
+        """
+        graph = self._graph
+        if any(window.is_full for window in self.windows):
+            return True
+        return has_busy_operator(graph) and (
+            has_results(graph)
+            or any(
+                is_busy(graph, number) and all(room_for(graph, route) for route in outputs)
+                for number, outputs in self._operator_outputs.items()
+            )
+        )
 
     def _next_initial(self) -> tuple[Route[Any], list[Event[Any]]] | None:
         """Return an input, and those of its initial events that no reader on another node holds up."""

@@ -81,6 +81,14 @@ class TaskActors:
         return ports | self._hooks.stream_routes | self._joined.keys()
 
     @property
+    def outputs(self) -> dict[int, list[Route[Any]]]:
+        """The output routes of each actor, by the number of its operator."""
+        return {
+            number: [actor.wiring.routes[own] for own in actor.member.outputs]
+            for number, actor in self._actors.items()
+        }
+
+    @property
     def has_workers(self) -> bool:
         """Whether an actor has a queue, and so may do something between two steps."""
         return any(actor.worker is not None for actor in self._actors.values())
