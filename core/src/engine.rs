@@ -286,7 +286,7 @@ pub struct Engine {
     execution: Option<Box<Execution>>,
     /// Events whose turn is deferred.
     deferred: Deferred,
-    failures: VecDeque<(u32, String, Option<EventId>)>,
+    failures: VecDeque<(u32, String)>,
     /// The input event whose consequences are being worked on. None for timers, mail and late results.
     origin: Option<(usize, EventId)>,
     /// None unless the graph works only in steps.

@@ -6,8 +6,10 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from meshfold._native import push_events, take_failed, watch_failed
-from meshfold.core import Graph, KeyState, Pipeline, Schema, route, sum_, value
+from meshfold._native import push_events
+from meshfold.core import Graph, KeyState, Pipeline, Retry, Schema, route, sum_, value
+from meshfold.core.kernel.consumer_hooks import ConsumerHooks
+from meshfold.core.operators.savepoints import Savepoints
 
 IN = route("blame", "test", "in", schema=Schema.int())
 SUMS = route("blame", "test", "sums", schema=Schema.int())
@@ -31,32 +33,22 @@ def sums_on_a_route(graph: Graph) -> Pipeline[Any]:
     return graph.pipe(SUMS)
 
 
-def charged(build: Callable[[Graph], Pipeline[Any]], *, at_once: bool) -> tuple[list[int], list[str]]:
-    """Deliver an event and later ones, as a work does. Return the places of those that were charged, and the failures."""
-    with Graph() as producer, Graph() as graph:
+def charged(build: Callable[[Graph], Pipeline[Any]], *, at_once: bool) -> tuple[list[bool], list[str]]:
+    """Deliver an event and later ones, as a consumer does. Return which failures of the later step are charged, and the messages
+    of a graph without steps.
+    """
+    with Graph() as producer, Graph() as graph, Graph() as plain:
         build(graph).into(OUT)
+        build(plain).into(OUT)
         first = producer.publish(IN, 1, time=1, key="a")
         later = [producer.publish(IN, 2, time=5000, key="b") for _ in range(64 if at_once else 1)]
-        source = IN.addr.tag, first.producer, first.incarnation
-        push_events(graph, IN, [first])
-        watch_failed(graph, *source)
-        push_events(graph, IN, later)
-        numbers = [seq - first.seq for seq in take_failed(graph, *source)]
-        return numbers, [text for _, text in graph.failures()[1]]
-
-
-def test_a_failure_is_charged_to_an_event_of_the_graph_itself() -> None:
-    with Graph() as graph:
-        # A shared route has a tap, so its events are never deferred.
-        graph.links.tap(IN, own=True)
-        graph.pipe(IN).map(lambda number: 1 // number).into(OUT)
-        source = IN.addr.tag, graph.producer, graph.incarnation
-        watch_failed(graph, *source)
-        for number in (1, 0, 1, 0):
-            graph.publish(IN, number)
-        graph.publish(IN, 0, key="a")
-        graph.publish_many(IN, [1] * 99 + [0])
-        assert list(take_failed(graph, *source)) == [2, 4, 5, 105]
+        savepoints = Savepoints(graph, ConsumerHooks(Retry(0)), (), ())
+        savepoints.attempt(lambda: push_events(graph, IN, [first]))
+        savepoints.keep()
+        failures = savepoints.attempt(lambda: push_events(graph, IN, later)).failures
+        push_events(plain, IN, [first])
+        push_events(plain, IN, later)
+        return [failure.is_blamed for failure in failures], [text for _, text in plain.failures()[1]]
 
 
 #: Pipelines that fail for the first event when the second arrives, and how the message ends.
@@ -81,8 +73,8 @@ EARLIER: dict[str, tuple[Callable[[Graph], Pipeline[Any]], str]] = {
 @pytest.mark.parametrize("name", EARLIER)
 def test_an_event_that_only_moves_the_time_is_not_charged(name: str, at_once: bool) -> None:
     build, ending = EARLIER[name]
-    numbers, (failure,) = charged(build, at_once=at_once)
-    assert numbers == []
+    blamed, (failure,) = charged(build, at_once=at_once)
+    assert blamed == [False]
     assert failure.endswith(ending)
 
 
@@ -95,5 +87,4 @@ def test_an_event_is_charged_with_its_own_failure(at_once: bool) -> None:
         return graph.pipe(IN).map(broken).window(width="1us", aggregate=sum_())
 
     for build in (in_process, before_a_window):
-        numbers, _ = charged(build, at_once=at_once)
-        assert numbers == list(range(1, 65 if at_once else 2))
+        assert charged(build, at_once=at_once)[0] == [True]

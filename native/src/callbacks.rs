@@ -77,9 +77,6 @@ pub(crate) struct Functions {
     pub(crate) stages: Vec<Vec<Function>>,
     pub(crate) sink: Option<(u32, Py<RouteBase>)>,
     pub(crate) observer: Option<Py<PyAny>>,
-    /// The name of the node and the routes that it reads, to record exceptions of the observer.
-    pub(crate) name: Box<str>,
-    pub(crate) inputs: Box<[usize]>,
 }
 
 /// How a function is called and what its result means.
@@ -277,8 +274,7 @@ impl Functions {
     fn end(&self, py: Python<'_>, graph: &GraphBase, value: &Value) -> PyResult<Outcome> {
         let value = &graph.given(py, value)?;
         if let Some(observer) = &self.observer {
-            call_observer(observer, value)
-                .inspect_err(|error| graph.observer_raised(&self.inputs, &self.name, error))?;
+            call_observer(observer, value)?;
         }
         match &self.sink {
             Some((index, sink)) => {

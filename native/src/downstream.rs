@@ -1,94 +1,9 @@
-//! What a source needs to know if it must not lose events: which queues it feeds, how far they have come, and whether
-//! an observer or the function of an operator has raised.
+//! What a source needs to know if it can wait: which queues it feeds, and how full they are.
 
-use std::collections::{BTreeMap, HashMap};
-
-use meshfold_core::event::{EventId, Tag};
 use pyo3::prelude::*;
 
-use crate::callbacks::{CallKind, Callback};
 use crate::graph::GraphBase;
 use crate::route::RouteBase;
-
-/// The exceptions of observers that are called in the turn.
-#[derive(Default)]
-pub(crate) struct Raised {
-    count: u64,
-    /// The newest for each route: its number, the name of the observer, and the error.
-    newest: HashMap<usize, (u64, String, String)>,
-    /// For each watched (route, producer, incarnation): the first failure that each of its events has caused.
-    watched: HashMap<(Tag, Tag, Tag), BTreeMap<u64, String>>,
-}
-
-impl GraphBase {
-    /// Record that an event has made an operator fail, if its source is watched. An actor has a policy of its own.
-    #[cold]
-    pub(crate) fn operator_failed(&self, id: u32, why: &str, origin: Option<&EventId>) {
-        let Some(origin) = origin else {
-            return;
-        };
-        let mut state = self.state();
-        let callback = state.callback(id);
-        let is_actor = matches!(callback.as_deref(), Some(Callback::Node(functions)) if functions.hook(CallKind::Failed).is_some());
-        let name = state.engine.name(id);
-        let source = (origin.route, origin.producer, origin.incarnation);
-        if !is_actor && let Some(failed) = state.raised.watched.get_mut(&source) {
-            failed
-                .entry(origin.seq)
-                .or_insert_with(|| format!("{name}: {why}"));
-        }
-        drop(state);
-    }
-
-    /// Record that the observer of an edge has raised an exception for an event of this route.
-    #[cold]
-    pub(crate) fn direct_observer_raised(&self, edge: u32, route: Tag, error: &PyErr) {
-        let state = self.state();
-        let name = state.engine.name(edge);
-        // On a route with placeholders, the event is of another route than the observer.
-        let observed = state.engine.edge(edge).map(|edge| edge.route);
-        let route = observed.or_else(|| state.engine.index(route));
-        drop(state);
-        self.observer_raised(route.as_slice(), &name, error);
-    }
-
-    /// Record that an observer of these routes has raised an exception.
-    pub(crate) fn observer_raised(&self, routes: &[usize], name: &str, error: &PyErr) {
-        let error = error.to_string();
-        let raised = &mut self.state().raised;
-        raised.count += 1;
-        for route in routes {
-            let entry = (raised.count, name.to_owned(), error.clone());
-            raised.newest.insert(*route, entry);
-        }
-    }
-}
-
-/// Return how often observers that are called in the turn have raised an exception.
-#[pyfunction]
-pub(crate) fn raised_count(graph: &GraphBase) -> u64 {
-    graph.state().raised.count
-}
-
-/// Return (name, error) of an observer downstream of a route that has raised since `raised_count` returned `count`.
-/// Return None if there is none.
-#[pyfunction]
-pub(crate) fn raised_since(
-    graph: &GraphBase,
-    py: Python<'_>,
-    r: &Bound<'_, RouteBase>,
-    count: u64,
-) -> PyResult<Option<(String, String)>> {
-    let index = graph.index(py, r)?;
-    let state = graph.state();
-    if state.raised.count == count {
-        return Ok(None);
-    }
-    let routes = state.engine.downstream(index).routes;
-    let mut newest = routes.iter().filter_map(|at| state.raised.newest.get(at));
-    let since = newest.find(|(number, ..)| *number > count);
-    Ok(since.map(|(_, name, error)| (name.clone(), error.clone())))
-}
 
 /// Return the notes of the queues and operators downstream of a route.
 #[pyfunction]
@@ -125,26 +40,6 @@ pub(crate) fn queue_levels(graph: &GraphBase, edge: u32) -> Option<(u64, usize, 
     let mut state = graph.state();
     let ring = state.engine.ring(edge)?;
     Some((ring.taken(), ring.len(), ring.kept()))
-}
-
-/// Begin to record which events of one incarnation of a producer make an operator fail. `take_failed` ends that.
-#[pyfunction]
-pub(crate) fn watch_failed(graph: &GraphBase, route: Tag, producer: Tag, incarnation: Tag) {
-    let watched = &mut graph.state().raised.watched;
-    watched.entry((route, producer, incarnation)).or_default();
-}
-
-/// Return what was recorded since `watch_failed`: for each event number, the operator and its error.
-#[pyfunction]
-pub(crate) fn take_failed(
-    graph: &GraphBase,
-    route: Tag,
-    producer: Tag,
-    incarnation: Tag,
-) -> BTreeMap<u64, String> {
-    let watched = &mut graph.state().raised.watched;
-    let failed = watched.remove(&(route, producer, incarnation));
-    failed.unwrap_or_default()
 }
 
 /// Whether an operator has work that it will do without further events. It runs nothing and never waits.

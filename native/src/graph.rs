@@ -17,7 +17,6 @@ use crate::alarm::Wakeup;
 use crate::callbacks::Callback;
 use crate::clock::Clock;
 use crate::deadlock::Threads;
-use crate::downstream::Raised;
 use crate::event::Event;
 use crate::fork::process;
 use crate::held::{Held, show};
@@ -51,7 +50,6 @@ pub(crate) struct State {
     pub(crate) sleepers: bool,
     /// Whether a function is called with each failure.
     pub(crate) tells: bool,
-    pub(crate) raised: Raised,
     pub(crate) exceptions: crate::savepoint::Exceptions,
     /// The number of turns that have ended.
     pub(crate) turns: u64,
@@ -260,7 +258,6 @@ impl GraphBase {
                 readers: Vec::new(),
                 sleepers: false,
                 tells: false,
-                raised: Raised::default(),
                 exceptions: crate::savepoint::Exceptions::new(),
                 turns: 0,
                 threads: Threads::default(),

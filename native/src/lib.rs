@@ -74,10 +74,7 @@ mod _native {
     #[pymodule_export]
     use crate::deadlock::{task_goes_on, task_waits, thread_flows};
     #[pymodule_export]
-    use crate::downstream::{
-        is_busy, keep_arrivals, notes_downstream, queue_levels, raised_count, raised_since,
-        running_turn, take_failed, watch_failed,
-    };
+    use crate::downstream::{is_busy, keep_arrivals, notes_downstream, queue_levels, running_turn};
     #[pymodule_export]
     use crate::edges::{
         attach_forward, attach_observer, attach_queue, detach, edges, notes, set_note,

@@ -52,14 +52,10 @@ impl GraphBase {
             .sink
             .and_then(|place| routes.get(place).zip(indices.get(place)));
         let sink = sink.map(|(route, index)| (*index as u32, route.clone().unbind()));
-        let inputs = spec.inputs.iter();
-        let inputs = inputs.filter_map(|input| indices.get(input.route).copied());
         let functions = Functions {
             stages,
             sink,
             observer,
-            name: spec.name.as_str().into(),
-            inputs: inputs.collect(),
         };
         let now = self.clock.now(py)?;
         let mut state = self.state();

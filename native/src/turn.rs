@@ -250,7 +250,6 @@ impl GraphBase {
                     if let (Some(Callback::Observe(callback)), Some(route)) =
                         (callback.as_deref(), route)
                     {
-                        let tag = event.route;
                         let known = last
                             .as_ref()
                             .filter(|(inner, _)| Arc::ptr_eq(inner, &event));
@@ -264,7 +263,6 @@ impl GraphBase {
                             result
                         });
                         if let Err(error) = &result {
-                            self.direct_observer_raised(edge, tag, error);
                             self.keep_exception(py, error);
                             let why = error.to_string();
                             self.state().engine.fail_step(edge, &why, None);
@@ -279,8 +277,7 @@ impl GraphBase {
                     self.apply_run(py, callback.as_deref(), *call, &mut interrupted);
                 }
                 Step::Encode(side) => held = self.apply_side(py, *side, &mut interrupted),
-                Step::Failed(id, why, origin) => {
-                    self.operator_failed(id, &why, origin.as_deref());
+                Step::Failed(id, why) => {
                     self.keep_failure(py, id, &why);
                     self.note(py, id, self.tell_failure(py, id, &why), &mut interrupted);
                 }

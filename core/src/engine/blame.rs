@@ -52,19 +52,18 @@ impl Engine {
     /// Count a failure of a stage and keep its message for the caller.
     pub(super) fn fail_at(&mut self, id: u32, stage: usize, why: String) {
         self.record_failure(id, Some(stage), &why, None);
-        self.count_failure_at(id, stage, why);
+        self.count_failure_of(id, why);
     }
 
     /// Like `fail_at`, for a failure that is recorded already.
-    pub(super) fn count_failure_at(&mut self, id: u32, stage: usize, why: String) {
+    pub(super) fn count_failure_of(&mut self, id: u32, why: String) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.failed += 1;
         }
         if self.failures.len() >= FAILURES_MAX {
             self.failures.pop_front();
         }
-        let origin = self.origin.and_then(|origin| self.blame(origin, id, stage));
-        self.failures.push_back((id, why, origin));
+        self.failures.push_back((id, why));
     }
 
     /// Whether a stage of a node gets what an earlier one has collected.

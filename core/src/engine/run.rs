@@ -66,7 +66,6 @@ impl Engine {
             common,
         );
         let mut execution = Execution::default();
-        execution.first = Some((route, first));
         self.land_loads(&mut execution, route, vec![Load::Chunk(chunk, landing)]);
         self.travel(execution);
         Some(first.seq)

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::blame::{AT_END, about_result};
+use super::blame::about_result;
 use super::{Engine, Kind, Moment, RunCall, SideItem};
 use crate::brief::Brief;
 use crate::event::{Event, EventId};
@@ -36,9 +36,8 @@ pub enum Step {
     Spill(u32, Arc<Event>),
     /// Read events of the edge's mailbox back from disk, as many as fit, and pass them to `refill`.
     Refill(u32),
-    /// Report that a node or an edge failed on an item. The failure is already counted. The last field is the input
-    /// event that has caused it, if one has.
-    Failed(u32, String, Option<Box<EventId>>),
+    /// Report that a node or an edge failed on an item. The failure is already counted.
+    Failed(u32, String),
     /// The turn is over.
     Idle,
 }
@@ -130,8 +129,8 @@ impl Engine {
     /// Work until the caller has to do something, and return what that is.
     pub fn step(&mut self) -> Step {
         loop {
-            if let Some((id, why, origin)) = self.failures.pop_front() {
-                return Step::Failed(id, why, origin.map(Box::new));
+            if let Some((id, why)) = self.failures.pop_front() {
+                return Step::Failed(id, why);
             }
             // A step is large, so it is moved only if there is one.
             if let Some(step) = self.next.take_if(|_| true) {
@@ -473,7 +472,7 @@ impl Engine {
         }
         for (why, result) in out.failed_results.drain(..) {
             self.record_failure(id, None, &why, Some(result));
-            self.count_failure_at(id, AT_END, why);
+            self.count_failure_of(id, why);
         }
         let below = self.stack.len();
         for (side, item) in out.items.drain(..) {
@@ -634,7 +633,7 @@ impl Engine {
                 if self.gets_collected(id, stage) && !self.is_supervised() {
                     why = about_result(&why, item.key.as_deref(), item.time);
                 }
-                self.count_failure_at(id, stage, why);
+                self.count_failure_of(id, why);
             }
             (Outcome::Discard, None) => node.emitted += 1,
             (Outcome::Discard, Some(_)) => {}

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::blame::{AT_END, about_result};
+use super::blame::about_result;
 use super::newest::last_of_keys;
 use super::{Engine, Kind, Outcome, Step};
 use crate::event::Event;
@@ -44,10 +44,8 @@ pub(super) struct Execution {
     order: u32,
     /// Calls of direct observers: (index of the value that caused the call, order of arrival, edge, event).
     observed: Vec<(u32, u32, u32, Arc<Event>)>,
-    /// Failures of nodes: (index of the value that caused it, node, stage, message).
-    failed: Vec<(u32, u32, usize, String)>,
-    /// The event of the first value, with its route.
-    pub(super) first: Option<(usize, crate::event::EventId)>,
+    /// Failures of nodes: (index of the value that caused it, node, message).
+    failed: Vec<(u32, u32, String)>,
 }
 
 /// A callback to run on many items.
@@ -100,12 +98,7 @@ impl Emitted {
 impl Execution {
     /// Create a run that starts when it gets its turn.
     pub(super) fn waiting(route: usize, ingest: i64, load: Load) -> Self {
-        let first = match &load {
-            Load::Chunk(_, landing) => Some(landing.first),
-            Load::Events(events) => events.first().map(|(_, event)| event.id()),
-        };
         Self {
-            first: first.map(|first| (route, first)),
             start: Some((route, ingest, load)),
             ..Self::default()
         }
@@ -150,17 +143,13 @@ impl Engine {
     /// Finish the run: queue failures and calls of observers, in the order of the values that caused them.
     fn end(&mut self, mut execution: Execution) {
         execution.failed.sort_by_key(|failed| failed.0);
-        for (row, id, stage, why) in execution.failed {
+        for (_, id, why) in execution.failed {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.failed += 1;
                 node.entered = crate::event::EventId::default();
             }
-            let origin = execution.first.and_then(|(route, mut event)| {
-                event.seq += u64::from(row);
-                self.blame((route, event), id, stage)
-            });
             self.record_failure(id, None, &why, None);
-            self.failures.push_back((id, why, origin));
+            self.failures.push_back((id, why));
         }
         execution.observed.sort_by_key(|call| (call.0, call.1));
         let calls = execution.observed.into_iter();
@@ -467,22 +456,18 @@ impl Engine {
                 // In the same order as `spill`: last item first.
                 done.sides[before..].reverse();
                 let why = out.failures.drain(..);
-                execution
-                    .failed
-                    .extend(why.map(|why| (row, at.0, at.1, why)));
+                execution.failed.extend(why.map(|why| (row, at.0, why)));
                 let why = out.failed_results.drain(..);
                 execution
                     .failed
-                    .extend(why.map(|(why, _)| (row, at.0, AT_END, why)));
+                    .extend(why.map(|(why, _)| (row, at.0, why)));
             }
             let why = out.failed_results.drain(..);
-            execution
-                .failed
-                .extend(why.map(|(why, _)| (0, at.0, AT_END, why)));
+            execution.failed.extend(why.map(|(why, _)| (0, at.0, why)));
             let faults = out.faults.drain(..);
             execution
                 .failed
-                .extend(faults.map(|(row, why)| (row, at.0, at.1, why.into())));
+                .extend(faults.map(|(row, why)| (row, at.0, why.into())));
             if timed && let Some(deadline) = operator.deadline() {
                 self.due = self.due.min(deadline);
             }
@@ -546,7 +531,6 @@ impl Engine {
                 None => execution.failed.push((
                     row,
                     id,
-                    AT_END,
                     "a result does not fit the schema of its route".into(),
                 )),
             }
@@ -626,7 +610,7 @@ impl Engine {
             match (batch, made) {
                 (mark @ Batch::Mark(_), _) => next.push(mark),
                 (Batch::Chunk(mut chunk), Made::Column(picks, values, failed)) => {
-                    let row = |(row, why)| (chunk.row(row as usize), id, stage, why);
+                    let row = |(row, why)| (chunk.row(row as usize), id, why);
                     execution.failed.extend(failed.into_iter().map(row));
                     if let Some(picks) = picks {
                         chunk.values = Column::Same(Value::None);
@@ -645,9 +629,7 @@ impl Engine {
                             *why = about_result(why, item.key.as_deref(), item.time);
                         }
                         let failed = outcome_of(item, outcome, |item| items.push((row, item)));
-                        execution
-                            .failed
-                            .extend(failed.map(|why| (row, id, stage, why)));
+                        execution.failed.extend(failed.map(|why| (row, id, why)));
                     }
                     next.push(Batch::Items(items));
                 }
