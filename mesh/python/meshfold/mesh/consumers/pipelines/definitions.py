@@ -64,4 +64,4 @@ def _keys(options: ConsumerOptions, wiring: OperatorWiring, by: PartitionBy) -> 
             fix="pass the same key as by=",
             item="by",
         )
-    return {wiring.inputs[0]: by}
+    return dict.fromkeys(wiring.inputs, by)
