@@ -67,6 +67,8 @@ class Consumer(ABC):
     def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
         """Wait until it runs, on this node or with failover on any node.
 
+        After `failover` was added or removed, it also returns while another node has the checkpoint, so that a rolling deploy continues.
+
         :param timeout: how long to wait
         :raises TransportTimeout: if it does not run in time
         :raises WiringError: if it was closed

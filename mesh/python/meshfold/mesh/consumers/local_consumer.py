@@ -10,6 +10,8 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError, WiringError
 from meshfold.mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold.mesh.consumers.consumer import TaskStatus
+from meshfold.mesh.consumers.failover.claims import TaskClaims
+from meshfold.mesh.consumers.failover.migration import MigrationToDisk
 from meshfold.mesh.consumers.options import ConsumerOptions
 from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 from meshfold.mesh.consumers.supervisor import TaskSupervisor
@@ -27,11 +29,13 @@ class _LocalSupervisor(TaskSupervisor):
         context: RunContext,
         definition: TaskDefinition,
         checkpoints: DiskCheckpoints,
+        migration: MigrationToDisk,
         started: Callable[[], object],
         failed: Callable[[MeshfoldError], object],
     ) -> None:
         super().__init__(context, definition, started, is_alone=True)
         self._checkpoints = checkpoints
+        self._migration = migration
         self._failed = failed
         self.holds_task = True
         #: as of the last checkpoint, also between two runs
@@ -45,6 +49,7 @@ class _LocalSupervisor(TaskSupervisor):
 
     async def _attempt(self) -> None:
         await self._checkpoints.open()
+        await self._migration.run()
         await self._run_from(self._checkpoints)
 
     def _start_failed(self, error: MeshfoldError) -> None:
@@ -61,7 +66,7 @@ class _LocalSupervisor(TaskSupervisor):
 
 
 class LocalConsumer(TaskConsumer):
-    """It starts without a broker and without a voter.
+    """It starts without a broker and without a voter, unless its last version has had failover.
 
     :raises WiringError: if the node's folder is temporary; otherwise as `TaskConsumer`
     """
@@ -78,7 +83,11 @@ class LocalConsumer(TaskConsumer):
         super().__init__(host, scope, options, [task])
         running = self._context.scope
         checkpoints = DiskCheckpoints(host.me, host.durable.committer, task.name, self._outboxes)
-        self._supervisor = _LocalSupervisor(self._context, task, checkpoints, self._recover, self._fail)
+        claims = TaskClaims(host, self._context, options, [task], self._outboxes)
+        migration = MigrationToDisk(claims, checkpoints, self._become_ready)
+        self._supervisor = _LocalSupervisor(
+            self._context, task, checkpoints, migration, self._recover, self._fail
+        )
         task.prepare(self._context)
         running.spawn_threadsafe("running", self._supervisor.run)
 

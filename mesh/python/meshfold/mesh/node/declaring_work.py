@@ -67,7 +67,7 @@ class DeclaresWork(Everyday):
         :param since: where it begins without a checkpoint: at the `first` (default) or `last` stored event, at the first one with
             at least this sequence number, or at what was stored from this time on
         :param failover: run it on one of the nodes that declare this name, with checkpoints at the broker. Otherwise it runs on
-            this node, with checkpoints on its disk
+            this node, with checkpoints on its disk. The checkpoint moves if a new version changes this
         :param partitions: split the keys into 1 to 64 partitions, which are spread over the declaring nodes. It implies `failover`.
             Events with the same key reach the same partition, in order. To change the number, pass `reset_state=True`
         :param by: the key for `partitions`: an expression, or a function of the value that returns a text or an int, the same on

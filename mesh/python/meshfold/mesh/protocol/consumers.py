@@ -20,6 +20,7 @@ __all__ = (
     "CONSUMER_FORGET",
     "CONSUMER_LETTERS",
     "CONSUMER_LIST",
+    "CONSUMER_MOVE",
     "CONSUMER_PRODUCER",
     "CONSUMER_REGISTER",
     "CONSUMER_SHOW",
@@ -38,6 +39,7 @@ __all__ = (
     "LetterRow",
     "ListTasks",
     "ListedTask",
+    "MoveTask",
     "PendingCommand",
     "ProducingTask",
     "QueueDetails",
@@ -142,6 +144,15 @@ class SetTasks(ChangeRequest, frozen=True):
     tasks: Annotated[list[_Task], msgspec.Meta(min_length=1, max_length=64)]
     #: of a lease that the sender holds; higher than those of all earlier runs
     token: Count
+
+
+class MoveTask(ChangeRequest, frozen=True):
+    """The query `consumer_move`: a checkpoint moves between the sender's disk and the broker, and with it the command that waits."""
+
+    #: with the token of the sender's lease
+    task: RegisterTask
+    #: `nowhere`: the sender removes the one on its disk
+    to: Literal["broker", "disk", "nowhere"]
 
 
 class PendingCommand(Record, frozen=True):
@@ -317,6 +328,15 @@ CONSUMER_REGISTER: Final = Call(
 CONSUMER_TASKS: Final = Call(
     "consumer_tasks",
     SetTasks,
+    Nothing,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+CONSUMER_MOVE: Final = Call(
+    "consumer_move",
+    MoveTask,
     Nothing,
     answered_by="leader",
     timeout_s=5.0,

@@ -42,6 +42,7 @@ __all__ = (
     "PULL_UNUSED_S",
     "SIZE_BYTES",
     "SIZE_BYTES_MIN",
+    "WRITERS_TOLD_MAX",
     "Acknowledge",
     "Acknowledged",
     "AcknowledgingPartitions",
@@ -93,6 +94,8 @@ SIZE_BYTES_MIN: Final = 1024 * 1024
 CREDIT_BYTES: Final = 4 * 1024 * 1024
 #: Routes that one consumer reads.
 FOLLOWED_MAX: Final = 64
+#: Writers that a new reader is told at once.
+WRITERS_TOLD_MAX: Final = 16
 #: The largest batch of a pull consumer, and the seconds without a request after which the server removes the consumer.
 PULL_ENTRIES_MAX: Final = 8192
 PULL_BYTES_MAX: Final = 64 * 1024 * 1024

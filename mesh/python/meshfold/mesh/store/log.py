@@ -443,6 +443,7 @@ class DurableLog:
             routes,
             start,
             lasting=position is not None,
+            reads_outboxes=own,
         )
         if position is None or not own:
             return Follower(broker)

@@ -60,6 +60,7 @@ class MeshBatches:
         position: Position,
         *,
         lasting: bool,
+        reads_outboxes: bool,
     ) -> None:
         self._opener = opener
         self._sites = sites
@@ -67,7 +68,7 @@ class MeshBatches:
         self._proofs = proofs
         self.entries = entries
         self.numbering = Numbering(position, refusals.reject, lasting=lasting)
-        self.missing = MissingEvents(position, routes)
+        self.missing = MissingEvents(position, routes, reads_outboxes=reads_outboxes)
         self._lasting = lasting
         self._routes = RouteFinder(routes)
         #: those without placeholders
@@ -143,7 +144,8 @@ class MeshBatches:
         numbering = self.numbering
         duplicates = numbering.duplicates
         batch = numbering.add(entry, route, opened, description)
-        if opened.header.sender_tag == self._opener.tag:
+        # A position that has moved to the broker may have events from the outboxes of another node.
+        if opened.header.sender_tag == self._opener.tag or not self.missing.reads_outboxes:
             copies = self.missing.count_copies(route, entry, numbering.duplicates - duplicates)
             numbering.duplicates -= copies
         return batch

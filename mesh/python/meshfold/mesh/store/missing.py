@@ -35,7 +35,10 @@ _NOTHING_PASSED: Final = Passed("", 0, 0)
 class MissingEvents:
     """The missing events of one reader. It has no network and no clock."""
 
-    def __init__(self, position: Position, routes: Sequence[Route[Any]]) -> None:
+    def __init__(
+        self, position: Position, routes: Sequence[Route[Any]], *, reads_outboxes: bool = True
+    ) -> None:
+        self.reads_outboxes = reads_outboxes
         self._position = position
         self._singles = {route.address: route for route in routes if not route.placeholders}
         self._routes = RouteFinder(routes)

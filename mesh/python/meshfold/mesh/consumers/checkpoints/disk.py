@@ -6,7 +6,9 @@ The committer shares that transaction with the other consumers, sources and rout
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -24,7 +26,7 @@ from meshfold.mesh.store.local_store import OutboxTotals
 from meshfold.mesh.store.row_log import Row
 from meshfold.security.at_rest import AtRestCipher
 
-__all__ = ("DiskCheckpoints",)
+__all__ = ("DiskCheckpoints", "FailoverMarker")
 
 #: A snapshot follows when the changes have so many bytes, and at least as many as the last snapshot.
 CHANGES_BYTES: Final = 256 * 1024
@@ -34,6 +36,15 @@ INPUT_BYTES: Final = 8 * 1024 * 1024
 LOAD_BYTES: Final = 4 * 1024 * 1024
 
 _RECORD: Final = msgspec.msgpack.Decoder(JournalRecord)
+
+
+class FailoverMarker(msgspec.Struct, array_like=True, frozen=True):
+    """What a node knows of a consumer's checkpoints at the broker, without asking."""
+
+    #: whether it has declared the consumer with failover, so that the broker may have a newer checkpoint than its disk
+    has_failover: bool = False
+    #: of the lease under which the checkpoint has last moved to a disk; 0 if it never has
+    token: int = 0
 
 
 class DiskCheckpoints(Checkpoints):
@@ -50,6 +61,8 @@ class DiskCheckpoints(Checkpoints):
         self.origin_name = task.local_origin_name(me.identity.tag)
         # The folder may be a restored backup, whose next numbers readers have already seen.
         self.needs_new_incarnation = True
+        self._marker_key = f"failover of {task.text}"
+        self.marker = FailoverMarker()
         self._state: JournalState | None = None
         self._snapshot_bytes = 0
         self._changes_bytes = 0
@@ -69,6 +82,8 @@ class DiskCheckpoints(Checkpoints):
         await self._committer.wait_for_writes()
         await self._outputs.open()
         if self._state is None:
+            if (marker := await self._committer.store.note(self._marker_key)) is not None:
+                self.marker = msgspec.msgpack.decode(marker, type=FailoverMarker)
             self._state = await self._load()
 
     async def _load(self) -> JournalState:
@@ -114,19 +129,41 @@ class DiskCheckpoints(Checkpoints):
         ]
         create = self.state.snapshot if self.wants_snapshot() else self.state.change
         record = create(0, self.state.number + 1, parts, latest)
-        data = self._cipher.encrypt(msgspec.msgpack.encode(record))
-        row = Row(self._key, record.number, 0, 0, data)
-        await self._committer.write([*rows, row], {}, partial(self._written, record, row)).wait()
+        await self._write(record, rows, {}, self._committed)
+
+    def _committed(self) -> None:
+        self.needs_new_incarnation = False
+        self._outputs.written()
+
+    async def replace(self, parts: Mapping[str, bytes], marker: FailoverMarker) -> None:
+        """Store a checkpoint that no run has made, together with a marker. It waits while the disk fails."""
+        record = self.state.snapshot(0, self.state.number + 1, parts, [])
+        notes = {self._marker_key: msgspec.msgpack.encode(marker)}
+        await self._write(record, [], notes, partial(self._marked, marker))
+
+    def set_marker(self, marker: FailoverMarker) -> asyncio.Event:
+        """Begin to store a marker. Return an event that is set when it is on the disk."""
+        notes = {self._marker_key: msgspec.msgpack.encode(marker)}
+        return self._committer.write([], notes, partial(self._marked, marker))
+
+    def _marked(self, marker: FailoverMarker) -> None:
+        self.marker = marker
+
+    async def _write(
+        self, record: JournalRecord, rows: list[Row], notes: Mapping[str, bytes], then: Callable[[], None]
+    ) -> None:
+        row = Row(self._key, record.number, 0, 0, self._cipher.encrypt(msgspec.msgpack.encode(record)))
+
+        def written() -> None:
+            self.state.apply(record)
+            self._count(record, row)
+            then()
+
+        await self._committer.write([*rows, row], notes, written).wait()
         if record.kind == "snapshot":
             # After a failure, the next snapshot deletes them.
             with contextlib.suppress(MeshfoldError):
                 await self._committer.store.evict(self._key, OutboxTotals(record.number - 1), before_ms=1)
-
-    def _written(self, record: JournalRecord, row: Row) -> None:
-        self.needs_new_incarnation = False
-        self.state.apply(record)
-        self._count(record, row)
-        self._outputs.written()
 
     async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
         """Forward the outputs without an outbox. The outboxes already send what `commit` has written."""

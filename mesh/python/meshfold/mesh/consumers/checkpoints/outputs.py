@@ -68,7 +68,7 @@ class Outputs:
         }
         scope.defer(self._save)
         scope.defer(sending.close)
-        scope.defer(self._wait_until_sent)
+        scope.defer(self._send_briefly)
 
     async def open(self) -> None:
         """Continue with the outboxes of earlier runs. It may be repeated. Raises as `LocalStore`."""
@@ -137,7 +137,17 @@ class Outputs:
                 writer.outbox.written = writer.outbox.last
                 writer.outbox.notify()
 
-    async def _wait_until_sent(self) -> None:
+    async def wait_until_sent(self) -> None:
+        """Return when the broker has all rows that are on the disk.
+
+        :raises MeshfoldError: if it refuses them
+        """
+        for writer in self.writers.values():
+            await writer.outbox.until(partial(_is_sent, writer))
+            if writer.outbox.sent < writer.outbox.written and (error := writer.refusal):
+                raise error.with_traceback(None)
+
+    async def _send_briefly(self) -> None:
         """The next run sends what takes longer."""
         if self._log.reachable and self._log.policy_sync.hears_voters:
             with contextlib.suppress(TimeoutError):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from meshfold.consensus import Lease
@@ -104,6 +104,12 @@ class BrokerCheckpoints(Checkpoints):
         self.journal.limit.note_events(events, added_bytes)
         await self.journal.commit(parts, [output for output in outputs if not self._outputs.is_live(output)])
         self._trimmer.committed()
+
+    async def replace(self, parts: Mapping[str, bytes]) -> None:
+        """Store a checkpoint that no run has made, and remove all earlier ones from the journal. Raises as `commit`."""
+        self.journal.request_snapshot()
+        await self.journal.commit(parts, [])
+        await self._trimmer.trim()
 
     async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
         """Return when the broker has the outputs. So only those of the last checkpoint can be missing after a takeover."""

@@ -16,13 +16,14 @@ from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.outputs import Outputs
 from meshfold.mesh.consumers.checkpoints.records import JournalState, commits_between
 from meshfold.mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
-from meshfold.mesh.consumers.failover.journal import LARGE_STATE_BYTES, TaskJournal
+from meshfold.mesh.consumers.failover.journal import LARGE_STATE_BYTES, TaskJournal, journal_bytes
 from meshfold.mesh.consumers.failover.local_copy import LocalCopy
 from meshfold.mesh.consumers.failover.roster import Roster, TaskReport
 from meshfold.mesh.consumers.failover.standby import Standby
 from meshfold.mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 from meshfold.mesh.consumers.supervisor import TaskSupervisor
 from meshfold.mesh.consumers.task_consumer import ConsumerHost
+from meshfold.mesh.store import Retention
 
 __all__ = ("Candidacy",)
 
@@ -47,7 +48,7 @@ class _EndedTerm(NamedTuple):
 class Candidacy(TaskSupervisor):
     """Runs a task whenever this node wins its election.
 
-    :param admit: see `Reassignment.admit`
+    :param admit: see `Reassignment.admit`. It is None for a task that this node only claims
     """
 
     def __init__(
@@ -58,10 +59,10 @@ class Candidacy(TaskSupervisor):
         candidate: Candidate,
         roster: Roster,
         outputs: Outputs,
-        started: Callable[[], object],
-        admit: Callable[[TaskDefinition, Checkpoints], Awaitable[int]],
+        started: Callable[[], object] = int,
+        admit: Callable[[TaskDefinition, Checkpoints], Awaitable[int]] | None = None,
         *,
-        is_alone: bool,
+        is_alone: bool = False,
     ) -> None:
         super().__init__(context, definition, started, is_alone=is_alone)
         journal = definition.name.journal
@@ -77,8 +78,13 @@ class Candidacy(TaskSupervisor):
         self._behind_since: float | None = None
         self._last_term = _EndedTerm()
 
-    async def load(self) -> bool:
-        """Remember the last commit of an earlier run of this node. Return whether there is one. Raises as `LocalCopy.load`."""
+    async def prepare(self) -> bool:
+        """Declare the journal, and load the last commit of an earlier run of this node. Return whether there is one.
+
+        :raises MeshfoldError: as `DurableLog.declare` and `LocalCopy.load`
+        """
+        task = self.definition
+        await self._log.declare(task.name.journal, "effectively_once", Retention(None, journal_bytes(task)))
         self._standby.memory = await self._copy.load()
         return bool(self._standby.memory.number)
 
@@ -152,6 +158,7 @@ class Candidacy(TaskSupervisor):
             await self._copy.stop()
 
     async def _serve(self, lease: Lease) -> None:
+        assert self._admit is not None
         async with self._claim(lease) as checkpoints:
             self._epoch = await self._admit(self.definition, checkpoints)
             await self._run_from(checkpoints)
@@ -169,7 +176,7 @@ class Candidacy(TaskSupervisor):
             yield checkpoints
 
     @contextlib.asynccontextmanager
-    async def claimed(self) -> AsyncGenerator[Checkpoints]:
+    async def claimed(self) -> AsyncGenerator[BrokerCheckpoints]:
         """Hold the lease and the checkpoints without running the task. Do not use it while `run` runs."""
         lease = await self._campaign()
         try:

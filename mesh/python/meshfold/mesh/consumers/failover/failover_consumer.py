@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -15,19 +15,18 @@ from meshfold.core.concurrency.tasks import end_jobs, wait_for_event
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.consumers.batch_decoder import incomplete_input
-from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold.mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold.mesh.consumers.consumer import TaskStatus
 from meshfold.mesh.consumers.failover.candidacy import Candidacy
-from meshfold.mesh.consumers.failover.journal import journal_bytes
+from meshfold.mesh.consumers.failover.claims import TaskClaims
+from meshfold.mesh.consumers.failover.migration import MigrationToBroker
 from meshfold.mesh.consumers.failover.reassignment import Reassignment
-from meshfold.mesh.consumers.failover.roster import Roster
 from meshfold.mesh.consumers.options import ConsumerOptions
 from meshfold.mesh.consumers.partitions.totals import Totals
 from meshfold.mesh.consumers.runner import TaskDefinition
 from meshfold.mesh.consumers.supervisor import may_pass
 from meshfold.mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
-from meshfold.mesh.member.work_names import require_work
-from meshfold.mesh.store import Retention
+from meshfold.mesh.member.work_names import TaskName, require_work
 
 __all__ = ("FailoverConsumer",)
 
@@ -46,26 +45,26 @@ class FailoverConsumer(TaskConsumer):
         super().__init__(host, scope, options, tasks)
         self._log = host.durable.log
         self._round_s = REPORT_S if len(tasks) == 1 else PLACE_S
-        self._roster = Roster(host.voters, host.me.name, [task.name for task in tasks])
+        claims = TaskClaims(host, self._context, options, tasks, self._outboxes)
+        self._roster = claims.roster
         self._wake = asyncio.Event()
-        self._reassignment = Reassignment(
-            self._context, options, tasks[0], self._roster, self._claimed, self._wake.set
-        )
+        main = TaskName(self.name, "main")
+        disk = DiskCheckpoints(host.me, host.durable.committer, main, self._outboxes)
+        self._migration = MigrationToBroker(claims, disk, self._become_ready)
+        self._reassignment = Reassignment(claims, self._migration.require_unfenced, self._wake.set)
         self._context.scope.defer(self._reassignment.close)
         self._candidacies = {
-            task.name.task: self._candidacy(task, is_alone=len(tasks) == 1) for task in tasks
+            task.name.task: self._candidacy(task, claims.candidate(task), is_alone=len(tasks) == 1)
+            for task in tasks
         }
+        claims.candidacies.update(self._candidacies)
         self._campaigns: dict[str, asyncio.Task[object]] = {}
         self._context.scope.defer(self._withdraw)
         self._context.scope.spawn_threadsafe("following the roster", self._take_part)
 
-    def _candidacy(self, task: TaskDefinition, *, is_alone: bool) -> Candidacy:
-        host = self._host
-        candidate = Candidate(
-            task.name.election, host.electorate, host.me.clock.physical, self.options.lease_s
-        )
+    def _candidacy(self, task: TaskDefinition, candidate: Candidate, *, is_alone: bool) -> Candidacy:
         return Candidacy(
-            host,
+            self._host,
             self._context,
             task,
             candidate,
@@ -120,6 +119,9 @@ class FailoverConsumer(TaskConsumer):
                     await self._outboxes.open()
                     await self._prepare_tasks()
                     declared = True
+                if self._migration.is_needed:
+                    await end_jobs(self._campaigns.values())
+                    await self._migration.run()
                 await self._report(max(self.options.lease_s, 3 * self._round_s))
                 self._follow_roster()
                 scope.clear("waiting")
@@ -139,28 +141,13 @@ class FailoverConsumer(TaskConsumer):
             await writer.declare()
 
     async def _prepare_tasks(self) -> None:
-        copies = [await self._prepare(candidacy) for candidacy in self._candidacies.values()]
+        copies = [await candidacy.prepare() for candidacy in self._candidacies.values()]
         if (partitions := self._context.partitions) is not None:
             self._context.scope.spawn("acknowledging", partitions.acknowledge())
             first = await self._log.state(self._candidacies["0"].definition.name.journal)
             if not any(copies) and not (first and (first.events or first.mark)):
                 # A new consumer. Each campaign would only show that.
                 self._reassignment.wait()
-
-    async def _prepare(self, candidacy: Candidacy) -> bool:
-        """Return whether this node has a copy of its checkpoint."""
-        task = candidacy.definition
-        await self._log.declare(task.name.journal, "effectively_once", Retention(None, journal_bytes(task)))
-        return await candidacy.load()
-
-    @contextlib.asynccontextmanager
-    async def _claimed(self, task: TaskDefinition) -> AsyncGenerator[Checkpoints]:
-        """The task may be one that only another version declares."""
-        if (candidacy := self._candidacies.get(task.name.task)) is None:
-            candidacy = self._candidacy(task, is_alone=False)
-            await self._prepare(candidacy)
-        async with candidacy.claimed() as checkpoints:
-            yield checkpoints
 
     async def _report(self, ttl_s: float) -> None:
         reports = {task: candidacy.report() for task, candidacy in self._candidacies.items()}

@@ -21,9 +21,9 @@ from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import TooLarge, WiringError
 from meshfold.core.logs import get_logger
 from meshfold.core.operators.state_changes import Increment
-from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import SavedParts
 from meshfold.mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold.mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold.mesh.consumers.options import ConsumerOptions
 from meshfold.mesh.consumers.packed import converted_pieces
 from meshfold.mesh.consumers.partitions.assignment import (
@@ -111,7 +111,7 @@ class ClaimedTask(NamedTuple):
     """A task whose lease this node holds."""
 
     definition: TaskDefinition
-    checkpoints: Checkpoints
+    checkpoints: BrokerCheckpoints
 
     @property
     def saved(self) -> Mapping[str, bytes]:

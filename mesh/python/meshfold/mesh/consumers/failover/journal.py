@@ -25,7 +25,9 @@ from meshfold.mesh.consumers.failover.journal_reader import JournalReader
 from meshfold.mesh.consumers.failover.local_copy import LocalCopy
 from meshfold.mesh.consumers.runner import TaskDefinition
 from meshfold.mesh.live.batch import Batch
+from meshfold.mesh.protocol.store import WRITERS_TOLD_MAX
 from meshfold.mesh.store import DurableLog, Origin, Sections
+from meshfold.security import Identity
 
 __all__ = ("LARGE_STATE_BYTES", "TaskJournal", "journal_bytes")
 
@@ -93,6 +95,16 @@ class TaskJournal:
         """The number of the last commit that the voters knew of when reading began, after `claim`."""
         known = self._follower.entries.following.routes.get(self._route.address)
         return 0 if known is None else known.mark
+
+    @property
+    def writers(self) -> set[str] | None:
+        """The nodes that have ever declared it, after `claim`. None if they are too many to know."""
+        told = self._follower.entries.following.writers
+        return (
+            {Identity.parse(writer.identity).name for writer in told}
+            if len(told) < WRITERS_TOLD_MAX
+            else None
+        )
 
     @property
     def wants_snapshot(self) -> bool:

@@ -10,28 +10,21 @@ taking turns.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable
 from typing import Final
 
-from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import Fenced, MeshfoldError, NotLeader
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold.mesh.consumers.failover.claims import TaskClaims
 from meshfold.mesh.consumers.failover.handover import (
     PENDING,
     AssignmentChange,
-    ClaimedTask,
     Handover,
     find_change,
 )
-from meshfold.mesh.consumers.failover.roster import Roster
-from meshfold.mesh.consumers.options import PARTITIONS_MAX, ConsumerOptions
-from meshfold.mesh.consumers.partitions.assignment import Assignment, task_names
-from meshfold.mesh.consumers.runner import RunContext, TaskDefinition
+from meshfold.mesh.consumers.partitions.assignment import Assignment
+from meshfold.mesh.consumers.runner import TaskDefinition
 from meshfold.mesh.consumers.supervisor import RETRY_S, may_pass
-from meshfold.mesh.member.work_names import TaskName
-from meshfold.mesh.protocol.consumers import CONSUMER_TASKS, SetTasks
 
 __all__ = ("Reassignment",)
 
@@ -42,25 +35,22 @@ WAITING_S: Final = 10.0
 class Reassignment:
     """That of one consumer on one node.
 
-    :param first: its first task
-    :param claim: wins the lease of a task, and reads its checkpoint
+    :param require_unfenced: see `MigrationToBroker.require_unfenced`
     :param changed: called when this node begins or ceases to wait
     """
 
     def __init__(
         self,
-        context: RunContext,
-        options: ConsumerOptions,
-        first: TaskDefinition,
-        roster: Roster,
-        claim: Callable[[TaskDefinition], AbstractAsyncContextManager[Checkpoints]],
+        claims: TaskClaims,
+        require_unfenced: Callable[[Checkpoints], Awaitable[None]],
         changed: Callable[[], object],
     ) -> None:
-        self._context = context
-        self._options = options
-        self._first = first
-        self._roster = roster
-        self._claim = claim
+        self._claims = claims
+        self._context = claims.context
+        self._options = claims.options
+        self._first = claims.first
+        self._roster = claims.roster
+        self._require_unfenced = require_unfenced
         self._changed = changed
         #: while this node waits: the epochs that it cannot run, and since when
         self._unfit: set[int] | None = None
@@ -86,6 +76,7 @@ class Reassignment:
         :raises NotLeader: if this node has to wait
         :raises WiringError: if the checkpoint has another assignment, and the program wants to keep its state
         """
+        await self._require_unfenced(checkpoints)
         saved = checkpoints.state.parts
         assignment = Assignment.of(saved)
         if not (task.kind == "queue" or await self._fits(task, assignment, checkpoints)):
@@ -100,13 +91,10 @@ class Reassignment:
         if PENDING in saved:
             return False
         if not saved:
-            return task.partitioner is None and not await self._has_journal("0")
+            return task.partitioner is None and not await self._claims.has_journal("0")
         change = await find_change(self._context, assignment, [saved])
         change.require_permission(task)
         return not change.moves_keys and not change.is_rewritten
-
-    async def _has_journal(self, task: str) -> bool:
-        return await self._context.log.state(TaskName(self._options.name, task).journal) is not None
 
     def follow_roster(self, *, is_idle: bool) -> None:
         """Act on the last reports.
@@ -166,29 +154,8 @@ class Reassignment:
             scope.clear("assignment")
 
     async def _hand_over(self) -> None:
-        names = await self._task_names()
-        tasks = [self._first.renamed(name) for name in names]
-        async with contextlib.AsyncExitStack() as stack:
-            claimed = await all_of(stack.enter_async_context(self._claim(task)) for task in tasks)
-            if await self._task_names() != names:
-                raise NotLeader(
-                    "another version has declared further tasks", group=self._options.name, leader=None
-                )
+        async with self._claims.all_tasks() as tasks:
             self._has_leases = True
-            handed = dict(zip(names, map(ClaimedTask, tasks, claimed), strict=True))
-            await Handover(self._context, self._options, handed).run(self._announce)
-
-    async def _task_names(self) -> list[str]:
-        """Return the declared tasks, and all others that have a journal."""
-        partitions = self._options.partitions or 0
-        names = task_names(partitions)
-        if partitions and await self._has_journal("main"):
-            names.append("main")
-        for number in range(partitions, PARTITIONS_MAX):
-            if not await self._has_journal(str(number)):
-                break
-            names.append(str(number))
-        return names
-
-    async def _announce(self, tasks: Sequence[str], epoch: int) -> None:
-        await self._context.voters.ask(CONSUMER_TASKS, SetTasks(self._options.name, list(tasks), epoch))
+            for task in tasks.values():
+                await self._require_unfenced(task.checkpoints)
+            await Handover(self._context, self._options, tasks).run(self._claims.announce)

@@ -123,6 +123,12 @@ class Roster:
         return sorted(_active(self._reports | self._strangers))
 
     @property
+    def running_token(self) -> int:
+        """The highest token under which a task runs, of whichever version; 0 if none runs."""
+        reports = (self._reports | self._strangers).values()
+        return max((task.token for report in reports for task in report.values()), default=0)
+
+    @property
     def is_first_of_all_waiting(self) -> bool:
         """Whether all candidates wait, and this node has the lowest name."""
         return not self.active_nodes and min(self._reports | self._strangers, default="") == self._node

@@ -34,11 +34,15 @@ class Trimmer:
 
     async def run(self) -> None:
         """Trim until cancelled. If the voters or the broker do not answer, try again after the next commit."""
-        journal = self._journal
         while True:
             await self._committed.wait()
             self._committed.clear()
-            with contextlib.suppress(*TRANSIENT, StoreUnavailable):
-                if self._marked != (mark := journal.next_mark):
-                    await self._log.trim(self._route, journal.snapshot_seq, journal.generation, mark)
-                    self._marked = mark
+            await self.trim()
+
+    async def trim(self) -> None:
+        """Try once to remove what is before the last snapshot."""
+        journal = self._journal
+        with contextlib.suppress(*TRANSIENT, StoreUnavailable):
+            if self._marked != (mark := journal.next_mark):
+                await self._log.trim(self._route, journal.snapshot_seq, journal.generation, mark)
+                self._marked = mark

@@ -31,6 +31,7 @@ from meshfold.mesh.protocol.consumers import (
     CONSUMER_COMMAND,
     CONSUMER_FORGET,
     CONSUMER_LIST,
+    CONSUMER_MOVE,
     CONSUMER_PRODUCER,
     CONSUMER_REGISTER,
     CONSUMER_TASKS,
@@ -41,6 +42,7 @@ from meshfold.mesh.protocol.consumers import (
     InputCount,
     ListedTask,
     ListTasks,
+    MoveTask,
     PendingCommand,
     ProducingTask,
     RegisterTask,
@@ -69,6 +71,12 @@ def _decode(value: bytes) -> TaskRecord:
     return msgspec.msgpack.decode(value, type=TaskRecord)
 
 
+def _has_moved(value: bytes) -> bool:
+    """Whether a record is that of a checkpoint which has left a disk. It only names the producer of earlier outputs."""
+    record = _decode(value)
+    return record.is_removed and not record.token
+
+
 class ConsumerRecords:
     """Answers the queries about consumers at the voter that leads.
 
@@ -95,6 +103,7 @@ class ConsumerRecords:
         self._changing_commands = asyncio.Lock()
         handlers.serve(CONSUMER_REGISTER, self._register)
         handlers.serve(CONSUMER_TASKS, self._set_tasks)
+        handlers.serve(CONSUMER_MOVE, self._move)
         handlers.serve(CONSUMER_LIST, self._list)
         handlers.serve(CONSUMER_COMMAND, self._submit)
         handlers.serve(CONSUMER_FORGET, self._forget)
@@ -165,9 +174,36 @@ class ConsumerRecords:
             for key, value in values.items():
                 record = _decode(value)
                 if record.task not in query.tasks and not record.is_removed and record.token < query.token:
-                    removed = msgspec.structs.replace(record, token=query.token, is_removed=True)
-                    await self._log.put(TASKS + key, msgspec.msgpack.encode(removed))
-                    await self._log.delete(COMMANDS + key)
+                    await self._remove(key, record, query.token)
+        return NOTHING
+
+    async def _remove(self, key: str, record: TaskRecord, token: int) -> None:
+        removed = msgspec.structs.replace(record, token=token, is_removed=True)
+        await self._log.put(TASKS + key, msgspec.msgpack.encode(removed))
+        await self._log.delete(COMMANDS + key)
+
+    async def _move(self, sender: Identity, query: MoveTask) -> Nothing:
+        name = query.task.name
+        token = query.task.token
+        require_work(self._book, sender, name, Action.OWN)
+        to_disk = query.to == "disk"
+        record = self._checked(sender, msgspec.structs.replace(query.task, token=0 if to_disk else token))
+        async with self._changing_commands:
+            at_broker = await self._values(task_key(name, "", ""))
+            on_disk = await self._values(task_key(name, sender.name, ""))
+            earlier = at_broker if to_disk else on_disk
+            if query.to != "nowhere":
+                if any(_decode(value).token > token for value in at_broker.values()):
+                    # Another node has taken over, so the journal refuses the sender.
+                    return NOTHING
+                key = task_key(name, sender.name if to_disk else "", record.task)
+                with self._quotas.reserved((f"consumer/{key}", record)):
+                    await self._log.put(TASKS + key, msgspec.msgpack.encode(record))
+                if (command := next(filter(None, map(self._command, earlier)), None)) is not None:
+                    await self._log.put(COMMANDS + key, msgspec.msgpack.encode(command))
+            for key, value in earlier.items():
+                if not (known := _decode(value)).is_removed:
+                    await self._remove(key, known, token if to_disk else 0)
         return NOTHING
 
     def has_task(self, name: TaskName) -> bool:
@@ -265,7 +301,9 @@ class ConsumerRecords:
         return ConsumerCommand(query.id, query.action, end_ns, query.event, stored)
 
     async def _forget(self, sender: Identity, query: ConsumerName) -> Nothing:
-        for key in await self._controlled(sender, query, "forget"):
+        forgotten = await self._controlled(sender, query, "forget")
+        moved = [key for key, value in (await self._values(f"{query.name} ")).items() if _has_moved(value)]
+        for key in dict.fromkeys([*forgotten, *moved]):
             await self._log.delete(COMMANDS + key)
             await self._log.delete(TASKS + key)
         return NOTHING

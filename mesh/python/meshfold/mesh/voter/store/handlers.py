@@ -42,6 +42,7 @@ from meshfold.mesh.protocol.store import (
     DURABLE_STATE,
     DURABLE_STORE,
     DURABLE_TRIM,
+    WRITERS_TOLD_MAX,
     AskGeneration,
     AskSchema,
     AskState,
@@ -97,9 +98,8 @@ __all__ = ("StoreHandlers",)
 
 #: The writers of one route.
 WRITERS_MAX: Final = 4096
-#: Grants that are recorded of a writer, and writers that a new reader is told at once.
+#: Grants that are recorded of a writer.
 GRANTS_MAX: Final = 4
-WRITERS_TOLD_MAX: Final = 16
 #: Messages that one search for an attestation reads.
 SEARCH_MAX: Final = 32
 
