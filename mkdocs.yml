@@ -40,6 +40,7 @@ nav:
           - guide/large-payloads.md
           - guide/share-and-read.md
       - Compute:
+          - guide/pipelines.md
           - guide/windows.md
           - guide/failover.md
       - Build an application:

@@ -98,7 +98,7 @@ def _kill(server: EmbeddedServer) -> None:
 
 
 def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
-    """Return the milliseconds of one takeover: of a singleton, or of one of two nodes with so many partitions."""
+    """Return the milliseconds of one takeover: of a pipeline, or of one of two nodes with so many partitions."""
     with (
         tempfile.TemporaryDirectory() as folder,
         LocalMesh(Path(folder), sync_interval=SYNC_INTERVAL) as mesh,
@@ -136,7 +136,7 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
 
 
 TAKEOVER_FIGURES: Final = (
-    Figure("takeover of a singleton", "ms", 1000, partial(takeover, 0)),
+    Figure("takeover of a pipeline", "ms", 1000, partial(takeover, 0)),
     Figure("takeover, 16 partitions", "ms", 1000, partial(takeover, 16)),
     Figure("takeover, stream leader killed", "ms", 1000, partial(takeover, 0, cluster=True)),
 )

@@ -28,7 +28,7 @@ TOPICS = {
     "devices": "Devices",
     "mesh": "Members, rules, traces and sites",
     "storage": "Stored events",
-    "failover": "Work that fails over",
+    "failover": "Failover",
     "actors": "Actors",
     "library": "Sound, video and geometry",
 }

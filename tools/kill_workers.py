@@ -1,6 +1,6 @@
 """Kill and pause three worker processes at random, and compare their outputs with those of an undisturbed run.
 
-`python tools/kill_workers.py work --kills 200` runs a singleton, partitioned windows and a partitioned join, and compares them
+`python tools/kill_workers.py work --kills 200` runs a pipeline with failover, partitioned windows and a partitioned join, and compares them
 with one graph in this process. `python tools/kill_workers.py queue --events 1000000` runs a queue with ten consumers, and checks that
 each job has one result. The exit code is 1 if anything is missing or repeated.
 """
@@ -48,7 +48,7 @@ ARTICLES: Final = 50
 
 
 def add_up(graph: Graph) -> None:
-    """The singleton."""
+    """The pipeline without partitions."""
     graph.pipe(ORDERS).map(field("count")).scan(lambda total, count: total + count, 0).into(TOTALS)
 
 

@@ -1,6 +1,6 @@
-"""A handler and a singleton catch up on events that were stored one at a time, as those of a slow sensor are.
+"""A handler and a pipeline with failover catch up on events that were stored one at a time, as those of a slow sensor are.
 
-The singleton has a window of ten values for each key. It was stopped while they were stored, and its start is measured apart.
+The pipeline has a window of ten values for each key. It was stopped while they were stored, and its start is measured apart.
 The peer is an ordered consumer of nats-py.
 """
 
@@ -39,7 +39,7 @@ class Sensor(Member):
 
 
 class Reader(Member):
-    """Reads them, in a handler or as a singleton."""
+    """Reads them, in a handler or in a pipeline."""
 
     async def read(self, events: int) -> None:
         """Continue where the last call has stopped."""
@@ -116,6 +116,6 @@ def measure(*, quick: bool) -> list[Comparison]:
     working_us = working.us_each(events) - start.us_each(events)
     return [
         Comparison("catching up: a reader", "µs/event", reading.us_each(events), "nats-py", theirs),
-        Comparison("catching up: a singleton with a large state", "µs/event", working_us, "nats-py", theirs),
-        Comparison("start and stop of that singleton", "ms", start.us_each(1000)),
+        Comparison("catching up: a pipeline with a large state", "µs/event", working_us, "nats-py", theirs),
+        Comparison("start and stop of that pipeline", "ms", start.us_each(1000)),
     ]

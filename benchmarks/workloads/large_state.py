@@ -1,4 +1,4 @@
-"""A singleton with a running total for each of many keys, while 1,000 events a second have random keys.
+"""A pipeline with failover and a running total for each of many keys, while 1,000 events a second have random keys.
 
 The peer is the design of Kafka Streams and Quix Streams on plain JetStream: every 20 ms it writes the changed keys to the broker and
 to its disk, and then the outputs. It has no standby.
@@ -65,7 +65,7 @@ class Meters(Member):
 
 
 class Worker(Member):
-    """Runs the singleton, or stands by."""
+    """Runs the pipeline, or stands by."""
 
     async def declare(self) -> None:
         @self.node.pipeline("totals", failover=True, lease=f"{LEASE_S}s", state_bytes=60 << 20)

@@ -1,4 +1,4 @@
-"""Nexmark on dataclasses: in one graph beside Bytewax, and as a singleton beside one graph. Results must be equal.
+"""Nexmark on dataclasses: in one graph beside Bytewax, and with failover beside one graph. Results must be equal.
 
 With failover, the cost is that of the producer, the broker, the voter, the worker and a reader of the results.
 """
@@ -117,7 +117,7 @@ class Site(Member):
 
 
 def measure_failover(*, quick: bool) -> list[Comparison]:
-    """Measure each query as a singleton in a new mesh. The last windows stay open, also in the one graph."""
+    """Measure each query with failover in a new mesh. The last windows stay open, also in the one graph."""
     events = QUICK_EVENTS if quick else EVENTS
     records = generate(events)
     gc.freeze()
@@ -134,7 +134,7 @@ def measure_failover(*, quick: bool) -> list[Comparison]:
                 worker.call("work", number, read)
                 office.call("results", number, len(results))
             if not office.call("has", results):
-                raise AssertionError(f"{query.name} has other results as a singleton")
+                raise AssertionError(f"{query.name} has other results with failover")
         case = f"Nexmark {query.name} with failover"
         each.append(Comparison(case, "µs/event", usage.us_each(read), "one graph", local_s / read * 1e6))
     return _summary("Nexmark with failover", "one graph", each)

@@ -14,11 +14,7 @@ averages = mf.route("line-7/kiln/mean", float, keep="1d")
 
 def serve(name: str) -> None:
     node = mf.Node.open(name, context="kiln")
-
-    @node.pipeline("means", failover=True)
-    def means(graph: mf.Graph) -> None:
-        graph.pipe(readings).window(3, aggregate=mf.mean()).into(averages)
-
+    node.pipe(readings).window(3, aggregate=mf.mean()).into(averages, name="means", failover=True)
     node.run()
 
 

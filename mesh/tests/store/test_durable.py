@@ -52,7 +52,7 @@ async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: Loc
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("reader") as reader:
         shared = edge.share(COUNTS)
         await store(edge, shared, range(5000))
-        with pytest.raises(TransportTimeout, match="no named reader"):
+        with pytest.raises(TransportTimeout, match="no consumer"):
             await shared.reached("stored", 0.05)
         stream = reader.graph.stream(COUNTS, capacity=64, overflow="block")
         live = collect(hub)

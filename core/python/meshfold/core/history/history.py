@@ -124,7 +124,7 @@ class History(Generic[T]):
 
         The graph's clock shows when each event was published, so timers fire without any waiting. At the end all windows close.
 
-        :param build: installs operators in an empty graph, like the function of `Node.singleton`
+        :param build: installs operators in an empty graph, like the function of `Node.pipeline`
         :param others: further inputs. They are merged in the order in which their events were published
         :raises WiringError: if no operator reads one of the routes, or one has failed for an event
         """

@@ -1,4 +1,4 @@
-"""`Supervised`: what a bridge and a work have in common. It starts, becomes ready, may fail alone, and is closed."""
+"""`Supervised`: what a bridge and a consumer have in common. It starts, becomes ready, may fail alone, and is closed."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ PAUSE_S: Final = 0.2
 
 
 class TaskClient:
-    """The connection to the host of one task. Voters let only nodes with the work's grant become its host.
+    """The connection to the host of one task. Voters let only nodes with the consumer's grant become its host.
 
     :param find: returns the living member with a tag
     """
@@ -68,7 +68,7 @@ class TaskClient:
                     try:
                         return await self._ask_once(call, request)
                     except MeshfoldError as error:
-                        # A host that has restarted does not know the query until it declares its work.
+                        # A host that has restarted does not know the query until it declares its consumer.
                         if not (error.retryable or isinstance(error, ConfigError)):
                             raise
                         self._host = None

@@ -60,7 +60,7 @@ class Bridge(Supervised, ABC):
 
         An error does not withdraw events: those that were not dropped are stored as soon as that is possible.
 
-        :param level: `queued` on this node's disk, `durable` at the broker too, `stored` in the saved position of a named reader,
+        :param level: `queued` on this node's disk, `durable` at the broker too, `stored` behind the saved offset of a consumer,
             `replicated` at another site
         :param timeout: how long to wait; None waits without limit
         :raises TransportTimeout: if they have not in time; the message says what they wait for

@@ -1,4 +1,4 @@
-"""The elections and routes of work that fails over. One grant, with OWN on `work_pattern(name)`, covers all of them."""
+"""The elections and routes of consumers with failover. One grant, with OWN on `work_pattern(name)`, covers all of them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _PREFIX: Final = "work/"
 
 
 class TaskName(NamedTuple):
-    """The name of a work, and that of one of its tasks."""
+    """The name of a consumer, and that of one of its tasks."""
 
     work: str
     task: str
@@ -78,7 +78,7 @@ def _address(work: str, task: str, variant: str) -> Address:
 
 
 def work_pattern(work: str) -> str:
-    """Return the pattern of all routes of a work.
+    """Return the pattern of all routes of a consumer.
 
     :raises WiringError: if the name is not valid
     """
@@ -103,7 +103,7 @@ def is_valid_name(name: str) -> bool:
 
 
 def require_work(book: GrantBook, member: Identity, work: str, *actions: Action) -> None:
-    """Return if a member holds a grant with one of the actions on the routes of a work.
+    """Return if a member holds a grant with one of the actions on the routes of a consumer.
 
     :raises GrantDenied: if it does not; the message names the first action
     """

@@ -1,4 +1,4 @@
-"""The work and the queues of a node. Their code is imported when the node declares the first one."""
+"""The consumers of a node. Their code is imported when the node declares the first one."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ __all__ = ("Failover",)
 
 
 class Failover:
-    """Creates the parts for stateful work on first use."""
+    """Creates the parts for consumers on first use."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class Failover:
         self._requester = requester
         self._responder = responder
         self._voters = voters
-        #: runs the campaigns of this node, for its work and for `Node.election`
+        #: runs the campaigns of this node, for its consumers and for `Node.election`
         self.electorate = MeshElectorate(voters)
         self._discovery = discovery
         self._store = store
@@ -133,7 +133,7 @@ class Failover:
         return await self._discovery.find(id=tag.hex())
 
     def declared(self) -> list[str]:
-        """Return the names of the work and the queues for which this node is a candidate, or would be without a failure."""
+        """Return the names of the consumers for which this node is a candidate, or would be without a failure."""
         return [] if self._consumers is None else self._consumers.failover_names()
 
     def runners(self) -> list[TaskRunner]:

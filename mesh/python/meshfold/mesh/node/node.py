@@ -78,7 +78,7 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
 
     Most programs need `publish`, `on`, `stream`, `pipe`, `serve` and `call`.
     Below them, `share` and `read` return bridges. Handlers, pipelines,
-    bridges and work can be declared before the node is entered. Entering then starts them, and raises their errors.
+    bridges and consumers can be declared before the node is entered. Entering then starts them, and raises their errors.
 
     A node that has joined once, and is no voter, needs no broker and no voter to start. Entering it waits for them for at most four seconds.
     After that it records its durable routes, and connects in the background.

@@ -1,4 +1,4 @@
-"""Calls about elections, about who leads a group, and about the candidates of a work."""
+"""Calls about elections, about who leads a group, and about the candidates of a consumer."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ class GroupRow(Record, frozen=True, omit_defaults=True):
 
 
 class CandidateReport(ChangeRequest, frozen=True):
-    """Says that the sender is a candidate for a work."""
+    """Says that the sender is a candidate for a consumer."""
 
     work: str
     #: how long the sender counts as a candidate; 0 when it leaves
@@ -122,7 +122,7 @@ class CandidateReport(ChangeRequest, frozen=True):
 
 
 class CandidateReports(Record, frozen=True):
-    """The last report of each candidate of a work, by name of its node."""
+    """The last report of each candidate of a consumer, by name of its node."""
 
     reports: dict[str, bytes]
 

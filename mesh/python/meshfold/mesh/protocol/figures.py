@@ -29,7 +29,7 @@ Figure = Annotated[int, msgspec.Meta(ge=-FIGURE_MAX - 1, le=FIGURE_MAX)]
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
 #: Of a node, a route, a task or a reason.
 Name = Annotated[str, msgspec.Meta(max_length=1024)]
-#: The name of an election, a work or a task. Its characters are limited, so that a member cannot hide a sentence in it.
+#: The name of an election, a consumer or a task. Its characters are limited, so that a member cannot hide a sentence in it.
 ElectionName = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9._/-]{1,128}\Z")]
 _VERSION_CHARS: Final = r"A-Za-z0-9_.:+!~/@-"
 _VERSION_CHARS_MAX: Final = 96

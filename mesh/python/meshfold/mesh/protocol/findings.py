@@ -218,12 +218,12 @@ def _of_losses(report: Report) -> Iterator[Problem]:
             "commits lost": counters["lost_commits"],
         }
         if lost := ", ".join(f"{count} {what}" for what, count in losses.items() if count > 0):
-            text = f"{name}: {task}: {lost} since the work was first declared"
+            text = f"{name}: {task}: {lost} since the consumer was first declared"
             yield Problem(
                 ProblemKind.TASKS, name, task, text, "read the logs of the nodes that ran it", "warning"
             )
         if late := counters["late"]:
-            text = f"{name}: {task}: events dropped as late since the work was first declared: {late}"
+            text = f"{name}: {task}: events dropped as late since the consumer was first declared: {late}"
             fix = "to take such events, allow more `idle`, `disorder` or `grace`"
             yield Problem(ProblemKind.TASKS, name, f"{task} late", text, fix, "warning")
     spans = Counter(report.spans)
@@ -306,12 +306,8 @@ def _idle_task(saved: SavedTask, reports: Mapping[str, Report], *, all_answered:
             text,
             "unless it is starting, see the problems of these nodes",
         )
-    text = (
-        f"no node is known to run {saved.task}: unless one is starting, start a node that declares the work"
-    )
-    fix = (
-        f"only if the work has ended for good, remove its state: `meshfold route purge {saved.journal} --yes`"
-    )
+    text = f"no node is known to run {saved.task}: unless one is starting, start a node that declares the consumer"
+    fix = f"only if the consumer has ended for good, remove its state: `meshfold route purge {saved.journal} --yes`"
     return Problem(ProblemKind.IDLE_TASK, "", saved.task, text, fix if all_answered else "")
 
 

@@ -149,7 +149,7 @@ class Report(Record, frozen=True, kw_only=True):
     #: the tasks that it runs. Another member gets a limited number, those with dead letters or losses first
     work: list[TaskRow] = []
     connectors: list[ConnectorRow] = []
-    #: the names of the work that it declares, whether that runs, waits or has failed
+    #: the names of the consumers that it declares, whether they run, wait or have failed
     declares: list[ElectionName] = []
     #: the elections in which it is a candidate, with the seconds since it last knew of a leader, and those that it leads
     campaigns: dict[ElectionName, Measure] = {}

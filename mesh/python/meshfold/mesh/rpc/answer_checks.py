@@ -79,7 +79,7 @@ class _Checks:
         return answer
 
     def _granted_rows(self, rows: Rows) -> Rows:
-        # The reader is the node that answered, whatever a row says. A partition reads an inbox that it owns.
+        # The reader is the node that answered, whatever a row says.
         reader = self._sender.name
         return Rows(
             routes=[row for row in rows.routes if row.schema_id in rows.schemas and self._may_describe(row)],

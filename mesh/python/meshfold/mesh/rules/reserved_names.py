@@ -11,7 +11,7 @@ __all__ = ("RESERVED_NAMES", "refuse_reserved_name")
 
 #: Each with what is kept under it.
 RESERVED_NAMES: Final = {
-    "work": "the state of all work",
+    "work": "the checkpoints of all consumers",
     "elections": "all elections",
     "invitations": "the marks of the grants of links",
 }

@@ -33,7 +33,7 @@ class Account:
     #: the last number that was delivered, and the highest
     last_seq: int = -1
     highest_seq: int = 0
-    #: the node that stored the newest batch; for the outputs of work it is not the producer
+    #: the node that stored the newest batch; for the outputs of a consumer it is not the producer
     sender: bytes = b""
     unknown_tail: int = 0
     #: whether the reader has heard of a clean stop

@@ -205,7 +205,7 @@ class MeshBatches:
             self.missing.learn(route, state)
 
     def _may_skip(self, route: Route[Any]) -> bool:
-        """The values of a `latest` route, and the state of work, are wrong without their beginning."""
+        """The values of a `latest` route, and the journal of a task, are wrong without their beginning."""
         state = self.entries.following.routes.get(route.address)
         return route.addr.layer != "internal" and state is not None and state.contract != "latest"
 

@@ -78,7 +78,7 @@ class Numbering:
         """Return whether the reader has the events of a frame, as far as its header tells."""
         if self.has_numbers(route, header):
             return True
-        # An output of work that was stored again. Its origin is sealed, so its time has to tell.
+        # An output of a consumer that was stored again. Its origin is sealed, so its time has to tell.
         return self.position.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc)
 
     def add_unreadable(self, route: Route[Any], header: Header, *, is_forged: bool) -> None:

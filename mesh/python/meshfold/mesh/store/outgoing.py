@@ -325,7 +325,9 @@ class DurableShare(Bridge):
             return "they wait for the disk"
         if self.outbox.sent < self.outbox.last:
             return self._sender.obstacle or "the broker has not acknowledged them"
-        return "no link to another site has them" if level == "replicated" else "no named reader has them"
+        return (
+            "no link to another site has them" if level == "replicated" else "no consumer has processed them"
+        )
 
     def _error(self, sending: bool) -> MeshfoldError | None:
         if self._state == "closed":

@@ -1,4 +1,4 @@
-"""`TaskTokens`: what the fencing tokens on the outputs of work mean for the latest values.
+"""`TaskTokens`: what the fencing tokens on the outputs of consumers mean for the latest values.
 
 Each task has an election of its own, and its journal has fenced its outputs already. So their tokens exclude no writer of the route.
 They only order the outputs of one task, which its former nodes may store again at any time.

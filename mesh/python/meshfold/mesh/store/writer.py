@@ -1,6 +1,6 @@
 """`RouteWriter`: keeps the sealed batches of a route on this node's disk and at the broker.
 
-A shared route writes through one, and so does each output of work that fails over.
+A shared route writes through one, and so does each output of a consumer.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Answers the queries about elections.
 
 A candidate needs a grant with LEAD that names the election. Any grant allows to see who leads. KEY_ADMIN on the election allows
-to make the leader step down. The elections `work/NAME/TASK` need the grant of that work instead of LEAD.
+to make the leader step down. The elections `work/NAME/TASK` need the grant of that consumer instead of LEAD.
 """
 
 from __future__ import annotations

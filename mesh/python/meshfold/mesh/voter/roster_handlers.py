@@ -1,4 +1,4 @@
-"""Answers the query `work_roster`: which nodes are candidates for a work, and what each reported last.
+"""Answers the query `work_roster`: which nodes are candidates for a consumer, and what each reported last.
 
 The roster is in the memory of the leader of the voters. Candidates report several times a second, so a new leader soon has it.
 """
@@ -33,7 +33,7 @@ class _Entry(NamedTuple):
 
 
 class RosterHandlers:
-    """Keeps the candidates of each work."""
+    """Keeps the candidates of each consumer."""
 
     def __init__(
         self, clock: HybridClock, book: GrantBook, responder: Responder, elections: Elections

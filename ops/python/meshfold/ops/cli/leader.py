@@ -21,7 +21,9 @@ __all__ = ("leader",)
 @on_mesh
 def leader(
     call: Invocation,
-    group: Annotated[str, typer.Argument(help="`control`, or the name of an election or a singleton")],
+    group: Annotated[
+        str, typer.Argument(help="`control`, or the name of an election, or of a consumer with failover")
+    ],
     step_down: Annotated[
         bool, typer.Option("--step-down", help="make the leader give way to another")
     ] = False,

@@ -23,7 +23,7 @@ from meshfold.mesh.store.row_log import Row
 
 __all__ = ("LocalCopy",)
 
-#: Seconds that a commit waits for the disk. After that the work goes on, and the copy follows.
+#: Seconds that a commit waits for the disk. After that the task continues, and the copy follows.
 DISK_S: Final = 0.5
 #: Seconds without writing after an error.
 RETRY_S: Final = 1.0

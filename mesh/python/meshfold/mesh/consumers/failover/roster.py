@@ -1,4 +1,4 @@
-"""What the candidates of a work know about each other. They exchange their reports through the voters."""
+"""What the candidates of a consumer know about each other. They exchange their reports through the voters."""
 
 from __future__ import annotations
 

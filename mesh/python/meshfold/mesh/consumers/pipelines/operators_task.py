@@ -61,7 +61,7 @@ class OperatorWiring:
     inputs: tuple[Route[Any], ...]
     outputs: tuple[Route[Any], ...]
     routes: tuple[Route[Any], ...]
-    #: whether a saved state that does not fit is dropped. Otherwise the work fails
+    #: whether a saved state that does not fit is dropped. Otherwise the consumer fails
     afresh: bool = False
     #: returns further counters
     measure: Callable[[Graph], Mapping[str, int]] | None = None

@@ -2,7 +2,7 @@
 
 Invariants
 - An operator gets only a state that was saved with its name, and with the same stages.
-- A state that does not fit is refused, unless the user has asked to start afresh.
+- A state that does not fit is refused, unless the user has passed `reset_state`.
 - An actor that had nothing to lose may be replaced or removed.
 - The state of an operator that this version does not have is kept for a month. So a rollback loses none.
 """
@@ -95,7 +95,7 @@ class SavedOperators:
     def _drop_or_refuse(self, name: str, why: str, cause: Exception | None = None) -> None:
         work = self._graph.name
         if self._afresh:
-            _log.warning("%s starts %s afresh: %s", work, name, why)
+            _log.warning("%s resets the state of %s: %s", work, name, why)
             self.dropped += 1
             return
         is_actor = cause is not None and named_operators(self._graph)[name].label == "actor"

@@ -29,7 +29,7 @@ __all__ = (
 #: The shortest time between two commits of a graph, in seconds. Outputs of this time share a commit.
 COMMIT_S: Final = 0.02
 
-#: What a task forgets when it starts afresh: the state of its operators, or its dead letters too.
+#: What a task forgets in a rewind or a reset: the state of its operators, or its dead letters too.
 Clearing = Literal["state", "all"]
 
 
@@ -97,7 +97,7 @@ class Task(ABC):
 
     @abstractmethod
     def clear(self, clearing: Clearing) -> None:
-        """Start afresh. The task is saved once more, and then made anew from that.
+        """Begin empty. The task is saved once more, and then made anew from that.
 
         :raises WiringError: if this kind of task cannot
         """

@@ -61,7 +61,7 @@ class TaskHead(msgspec.Struct, array_like=True):
     def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHead:
         """Return the head of a saved state, or that of a new task.
 
-        :raises WiringError: if the state is that of another kind of work
+        :raises WiringError: if the state is that of another kind of consumer
         :raises StoreDamaged: if it has no valid head
         """
         if not has_run(saved):
@@ -197,7 +197,7 @@ class TaskGraph:
         return self.output_bytes > self.room_bytes
 
     def clear(self, clearing: Clearing) -> None:
-        """Have the task start afresh after the next commit. Raises as `Task.clear`."""
+        """Have the task begin empty after the next commit. Raises as `Task.clear`."""
         self.task.clear(clearing)
         if clearing == "all":
             self.dead.remove(self.dead.find())

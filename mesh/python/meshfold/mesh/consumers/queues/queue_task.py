@@ -262,7 +262,7 @@ class QueueTask(Task):
         if settings.dead_letter_route is not None:
             copy = job if other_schema is None else redact(job)
             derive_all(
-                self._graph, settings.dead_letter_route, [copy], f"{settings.name} poison: {reason}", ()
+                self._graph, settings.dead_letter_route, [copy], f"{settings.name} dead letter: {reason}", ()
             )
 
     def join(self, query: MemberQuery) -> bool:
