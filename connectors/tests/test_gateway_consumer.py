@@ -14,6 +14,7 @@ import pytest
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.connectors.gateway.plan import Surroundings
 from meshfold.connectors.gateway.running import Gateway
+from meshfold.core import route
 from meshfold.core.actors import Effects, actor
 from meshfold.mesh import Node
 from meshfold.mesh.store.local_store import LocalStore
@@ -148,3 +149,26 @@ async def test_keys_that_change_each_second_are_not_saved_each_second(
     checkpoints.clear()
     await simulated_mesh.advance(60)
     assert 1 <= len(checkpoints) <= 4 and min(checkpoints) > 10_000
+
+
+async def test_two_gateways_with_a_failover_source_publish_each_result_once(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    @actor
+    def step(value: float) -> float:
+        return value
+
+    async def gateway(node: Node, stop: asyncio.Event) -> None:
+        await Gateway(file, Surroundings(Effects(), {"step": step})).run(node, stop)
+
+    mesh = simulated_mesh
+    file = tmp_path / "line.toml"
+    head = HEAD.replace("gateway/", "shared/").replace("step.in", "step.value")
+    file.write_text(
+        head + 'sources.count = { use = "counting", into = "raw", failover = true }\nactors.step.use = "step"'
+    )
+    await mesh.apply('[roles.gateway]\nleads = ["connectors/count"]\n[nodes]\ngateway = ["first", "second"]')
+    first, _ = await mesh.start(("first", gateway), ("second", gateway))
+    await mesh.advance(10)
+    results = [event.value for event in await first.history(route("shared/line/results", float, keep="7d"))]
+    assert results[:4] == [1, 2, 3, 4]

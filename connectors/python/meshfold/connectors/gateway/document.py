@@ -126,6 +126,7 @@ class SinkEntry(_Entry, frozen=True, kw_only=True):
 class _ConsumerEntry(_Entry, frozen=True):
     retry: int | dict[str, Any] | None = None
     since: str | None = None
+    failover: bool = False
 
 
 class GatewayDocument(msgspec.Struct, frozen=True):
@@ -135,9 +136,10 @@ class GatewayDocument(msgspec.Struct, frozen=True):
     routes: dict[str, RouteEntry]
     sources: dict[str, SourceEntry]
     sinks: dict[str, SinkEntry]
-    #: the options of the consumer that runs the actors: a number of retries or the arguments of `Retry`, and where it begins
+    #: the options of the consumer that runs the actors: a number of retries or the arguments of `Retry`, where it begins, and its failover
     retry: int | dict[str, Any] | None
     since: str | None
+    failover: bool
 
 
 def is_gateway(file: Path) -> bool:
@@ -168,4 +170,6 @@ def read_document(data: bytes, file: Path) -> GatewayDocument:
     sinks = entries("sinks", SinkEntry)
     options = {key: document.pop(key) for key in _ConsumerEntry.__struct_fields__ if key in document}
     consumer = convert(options, _ConsumerEntry, name)
-    return GatewayDocument(network_of(document, name), routes, sources, sinks, consumer.retry, consumer.since)
+    return GatewayDocument(
+        network_of(document, name), routes, sources, sinks, consumer.retry, consumer.since, consumer.failover
+    )

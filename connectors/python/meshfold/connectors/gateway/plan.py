@@ -328,6 +328,12 @@ class Plan:
         return sorted({extra for entry in entries if (extra := extra_of(entry.use))})
 
     @property
+    def failover(self) -> bool:
+        """Whether its actors run on one gateway at a time. They do if one of their sources does, or each would publish all results."""
+        shared = {entry.into for entry in self.document.sources.values() if entry.failover}
+        return self.document.failover or any(link.source in shared for link in self.links)
+
+    @property
     def rules(self) -> dict[str, list[str]]:
         """What the role of the node needs, as in `rules.toml`."""
         connectors = self.connectors
@@ -339,7 +345,8 @@ class Plan:
             "publishes": owned,
             "reads": [route.text for route in read],
             "leads": [election_of(name) for name in with_failover if connectors[name].kind == "source"],
-            "runs": [name for name in with_failover if connectors[name].kind == "sink"],
+            "runs": [name for name in with_failover if connectors[name].kind == "sink"]
+            + ([self.consumer_name] if self.has_consumer and self.failover else []),
         }
         return {key: sorted(set(texts)) for key, texts in rules.items() if texts}
 

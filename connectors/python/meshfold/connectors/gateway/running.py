@@ -71,13 +71,17 @@ class _Installation:
         """Start the consumer with the actors, from its last checkpoint. After an error, that checkpoint is as it was."""
         if not plan.has_consumer:
             return
-        declare = self._node.pipeline(plan.consumer_name, retry=plan.retry, since=plan.since)
+        declare = self._node.pipeline(
+            plan.consumer_name, retry=plan.retry, since=plan.since, failover=plan.failover
+        )
         self._actors = await asyncio.to_thread(declare, plan.install)
         try:
-            await self._actors.ready(RESTORE_S)
-        except MeshfoldError:
-            await self.stop_actors()
-            raise
+            await self._actors.ready(READY_S if plan.failover else RESTORE_S)
+        except MeshfoldError as error:
+            # With failover it waits for the mesh, which says nothing about this version.
+            if not (plan.failover and isinstance(error, TransportTimeout)):
+                await self.stop_actors()
+                raise
 
     async def stop_actors(self) -> None:
         """Stop them, after a last checkpoint. The events of the sources wait on the disk."""
@@ -136,7 +140,7 @@ class _Installation:
 
 
 def _actors_of(plan: Plan) -> object:
-    return plan.network, plan.links, plan.routes, plan.retry, plan.since
+    return plan.network, plan.links, plan.routes, plan.retry, plan.since, plan.failover
 
 
 class Gateway:

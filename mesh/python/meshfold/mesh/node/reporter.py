@@ -163,7 +163,8 @@ class Reporter:
             problems=self._problems(
                 sight, [*sums.backlogs, *self._endings(sender, files), *_late_events(me)]
             ),
-            failures=sum(graph.failures()[0] for graph in self._failover.graphs()),
+            # Those of consumers are problems while they are retried, and then dead letters.
+            failures=me.graph.failures()[0],
             exceptions=records.exceptions.count,
             denials=records.refusals.denials,
             rejected=dict(records.refusals.rejected),

@@ -212,8 +212,6 @@ def _of_losses(report: Report) -> Iterator[Problem]:
         counters = Counter(row.counters)
         task = f"{row.work}/{row.task}"
         losses = {
-            # Those of handlers and sinks are problems while they are retried.
-            "exceptions": 0 if row.kind in ("handler", "sink") else counters["failed"],
             "events missed in the store": counters["missed"] - counters["recovered"],
             "commits lost": counters["lost_commits"],
         }
