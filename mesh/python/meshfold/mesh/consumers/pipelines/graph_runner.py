@@ -11,6 +11,7 @@ from meshfold.core import Graph
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import NotLeader, SchemaMismatch
 from meshfold.core.model.route_finder import RouteFinder
+from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold.mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
@@ -34,6 +35,8 @@ __all__ = ("GraphRunner",)
 TIMER_COMMIT_S: Final = 5.0
 #: Seconds that a closing task may still spend on the events of its own node, or on reaching the offset of the other partitions.
 DRAIN_S: Final = 1.0
+#: Seconds that `Consumer.ready` waits for the last event to be found. Without a broker, that may not be possible.
+SEEK_S: Final = 3.0
 
 
 class GraphRunner(TaskRunner):
@@ -128,6 +131,13 @@ class GraphRunner(TaskRunner):
             for waiter in self._waiting:
                 if not waiter.done():
                     waiter.set_exception(self._over())
+
+    async def wait_until_started(self) -> None:
+        """With `since="last"`, return when that event is found. Otherwise a later one could take its place."""
+        if self.spec.start is not None and self.spec.start.since == "last":
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SEEK_S):
+                    await poll_until(lambda: not self.inputs.is_seeking)
 
     def step(self) -> None:
         """Bring the time of the task to the present, before it is changed from outside.

@@ -256,8 +256,6 @@ class TaskInputs(ABC):
             for row in accounts.rows(reader, now_ns, lag, name, self.reader.unseen(route))
         ]
 
-    # Only a partition needs these. See `PartitionReader`.
-
     @property
     def has_moved(self) -> bool:
         """Whether its position has changed without a piece."""
@@ -265,7 +263,7 @@ class TaskInputs(ABC):
 
     @property
     def needs_checkpoint(self) -> bool:
-        """Whether that should be saved now."""
+        """Whether such a change should be saved now."""
         return False
 
     def parts(self, saved: Mapping[str, bytes]) -> dict[str, bytes]:

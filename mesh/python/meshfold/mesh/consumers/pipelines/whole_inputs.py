@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from typing import Final
 
 from meshfold.mesh.base.polling import poll_until
@@ -33,6 +34,7 @@ class WholeInputs(TaskInputs):
         self._seeking = seeking
         self._log = context.log
         self._decoder = BatchDecoder(context.log, graph.spec.inputs, context.records.refusals.reject)
+        self._saved_mark = self._mark()
 
     @property
     def caught_up(self) -> bool:
@@ -43,6 +45,20 @@ class WholeInputs(TaskInputs):
     def is_seeking(self) -> bool:
         """See `TaskInputs.is_seeking`."""
         return self._seeking is not None
+
+    def _mark(self) -> tuple[bool, int]:
+        """What can change in the position without an event, and would not be the same after a restart."""
+        return self.is_seeking, self._follower.position.missed
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """See `TaskInputs.needs_checkpoint`."""
+        return self._mark() != self._saved_mark
+
+    def parts(self, saved: Mapping[str, bytes]) -> dict[str, bytes]:
+        """See `TaskInputs.parts`."""
+        self._saved_mark = self._mark()
+        return {}
 
     async def drain(self) -> None:
         """Wait for the events that its own node has just published."""

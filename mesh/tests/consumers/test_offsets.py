@@ -1,0 +1,64 @@
+"""What an offset has to remember across restarts, commands and outages, and who may claim one."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import meshfold as mf
+from meshfold.testing import SimulatedMesh
+
+NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
+OWN = mf.route("worker/line/numbers", int, keep="1d")
+SUMS = mf.route("worker/line/sums", int, keep="1d")
+
+
+def declare(node: mf.Node, numbers: mf.Route[int] = NUMBERS, **options: Any) -> mf.Consumer:
+    return node.pipe(numbers).scan(mf.sum_()).into(SUMS, name="sums", **options)
+
+
+async def start(
+    mesh: SimulatedMesh, numbers: mf.Route[int] = NUMBERS, **options: Any
+) -> tuple[mf.Node, mf.Node, list[int]]:
+    async def summing(node: mf.Node, stop: asyncio.Event) -> None:
+        declare(node, numbers, **options)
+
+    sums = list[int]()
+    feed, worker = await mesh.start("feed", ("worker", summing))
+    feed.on(SUMS, name="results")(sums.append)
+    return feed, worker, sums
+
+
+async def test_a_pipeline_looks_for_the_last_event_only_once(simulated_mesh: SimulatedMesh) -> None:
+    feed, _, sums = await start(simulated_mesh, since="last")
+    await simulated_mesh.advance(3)
+    await simulated_mesh.stop("worker")
+    for number in (100, 20, 3):
+        await feed.publish(NUMBERS, number)
+    await simulated_mesh.restart("worker")
+    await simulated_mesh.advance(3)
+    assert sums == [100, 120, 123]
+
+
+async def test_a_pipeline_that_begins_at_the_last_event_gets_all_after_it_is_ready(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    feed, worker = await simulated_mesh.start("feed", "worker")
+    await feed.share(NUMBERS).ready()
+    consumer = await declare(worker, since="last").ready()
+    feed.graph.publish_many(NUMBERS, [100, 20, 3])
+    await simulated_mesh.advance(3)
+    assert consumer.counters["read"] == 3
+
+
+async def test_events_that_expire_before_a_silence_are_shown(simulated_mesh: SimulatedMesh) -> None:
+    numbers = NUMBERS.with_options(keep="5s")
+    feed, _, sums = await start(simulated_mesh, numbers)
+    await feed.publish(numbers, 100)
+    await simulated_mesh.until(lambda: sums)
+    await simulated_mesh.stop("worker")
+    await feed.publish(numbers, 20)
+    await simulated_mesh.advance(20)
+    await simulated_mesh.restart("worker")
+    await simulated_mesh.advance(5)
+    assert "were lost before sums had read them" in str((await simulated_mesh.status()).warnings)
