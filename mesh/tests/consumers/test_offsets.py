@@ -6,6 +6,8 @@ import asyncio
 from typing import Any
 
 import meshfold as mf
+import pytest
+from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 
 NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
@@ -62,3 +64,22 @@ async def test_events_that_expire_before_a_silence_are_shown(simulated_mesh: Sim
     await simulated_mesh.restart("worker")
     await simulated_mesh.advance(5)
     assert "were lost before sums had read them" in str((await simulated_mesh.status()).warnings)
+
+
+async def test_a_name_is_in_use_until_its_last_checkpoint_is_stored(simulated_mesh: SimulatedMesh) -> None:
+    worker = await simulated_mesh.start("worker")
+    is_called = asyncio.Event()
+
+    async def slow(number: int) -> None:
+        is_called.set()
+        await asyncio.sleep(2)
+
+    handler = worker.on(OWN)(slow)
+    await worker.publish(OWN, 1)
+    await is_called.wait()
+    closing = handler.close()
+    await simulated_mesh.advance(0.5)
+    with pytest.raises(WiringError, match="is still closing"):
+        worker.on(OWN)(slow)
+    await closing
+    worker.on(OWN)(slow)

@@ -8,6 +8,7 @@ from typing import Final
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of
+from meshfold.core.errors import WiringError
 from meshfold.mesh.consumers.admin import ConsumerAdmin
 from meshfold.mesh.consumers.failover.failover_consumer import FailoverConsumer
 from meshfold.mesh.consumers.local_consumer import LocalConsumer
@@ -54,8 +55,14 @@ class ConsumerRegistry:
         with self._lock:
             if self._find(name) is not None:
                 raise name_in_use(name, tasks[0].kind)
+            if name in self._consumers and not self._consumers[name].has_ended:
+                raise WiringError(
+                    f"the consumer {name} is still closing", fix="wait for its close() first", item=name
+                )
             if len(self._consumers) >= self._prune_at:
-                self._consumers = {known.name: known for known in self._open()}
+                self._consumers = {
+                    key: known for key, known in self._consumers.items() if not known.has_ended
+                }
                 self._prune_at = 2 * len(self._consumers) + 1
             consumer = self._consumers[name] = (
                 FailoverConsumer(self._host, self._scope, options, tasks)
@@ -68,12 +75,10 @@ class ConsumerRegistry:
         consumer = self._consumers.get(name)
         return None if consumer is None or consumer.state == "closed" else consumer
 
-    def _open(self) -> list[TaskConsumer]:
-        return [consumer for consumer in list(self._consumers.values()) if consumer.state != "closed"]
-
     def failover_names(self) -> list[str]:
         """Return the names of the consumers with failover that are declared here, also if they have failed."""
-        return [consumer.name for consumer in self._open() if consumer.options.failover]
+        consumers = list(self._consumers.values())
+        return [known.name for known in consumers if known.options.failover and known.state != "closed"]
 
     def runners(self) -> list[TaskRunner]:
         """Return the tasks that this node runs."""

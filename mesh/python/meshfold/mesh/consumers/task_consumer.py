@@ -111,6 +111,11 @@ class TaskConsumer(Supervised, Consumer):
         runner = None if supervisor is None else supervisor.runner
         return runner if runner is not None and runner.checkpoints.is_valid else None
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether it writes nothing any more. Its `state` is `closed` earlier, before its last checkpoint."""
+        return self._scope.closed
+
     def is_restoring(self, task: str) -> bool:
         """Return whether a task is between two runs on this node."""
         supervisor = self._supervisors.get(task)
