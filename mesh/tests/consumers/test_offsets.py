@@ -83,3 +83,33 @@ async def test_a_name_is_in_use_until_its_last_checkpoint_is_stored(simulated_me
         worker.on(OWN)(slow)
     await closing
     worker.on(OWN)(slow)
+
+
+async def test_a_skip_that_arrives_after_an_outage_repeats_no_own_event(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    feed, worker, sums = await start(mesh, OWN)
+    await worker.publish(OWN, 100)
+    await mesh.until(lambda: sums)
+    await mesh.stop("worker")
+    # The newest entry is then behind the consumer's offset.
+    await feed.publish(NUMBERS, 0)
+    await mesh.restart("worker", lambda node, stop: node.publish(OWN, 7))
+    await mesh.advance(2)
+    await mesh.command("consumer skip sums --to now --yes")
+
+    async def summing(node: mf.Node, stop: asyncio.Event) -> None:
+        declare(node, OWN)
+
+    with mesh.cut("worker"):
+        worker = await mesh.restart("worker", summing)
+        await worker.publish(OWN, 20, until="stored")
+        await mesh.stop("worker")
+    worker = await mesh.restart("worker")
+    await mesh.advance(5)
+    await worker.publish(OWN, 3)
+    await mesh.advance(5)
+    assert sums == [100, 107, 127, 130]
+    (row,) = (await mesh.command("consumer show sums --json")).json["consumers"]
+    assert (row["lag"], row["missed"], row["pending"]) == (0, 0, None)

@@ -52,7 +52,7 @@ def moved(position: Position, command: ConsumerCommand) -> Position | None:
         return position.rewound(command.since_ns)
     if command.since_ns <= max(position.anchor.time_ns, position.since_ns or 0):
         return position
-    return Position(since_ns=command.since_ns, missed=position.missed)
+    return position.skipped_to(command.since_ns)
 
 
 def skipped_events(position: Position, routes: Sequence[Route[Any]], command: ConsumerCommand) -> int | None:

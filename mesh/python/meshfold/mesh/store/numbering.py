@@ -159,7 +159,7 @@ class Numbering:
             return None
         seen = self._touch(source, header.hlc)
         known = seen.leading(first, last)
-        highest = seen.last
+        highest = 0 if seen.is_skipped else seen.last
         # Events that came from an outbox have no entry.
         previous_seq = seen.entry_seq or min(highest, 1)
         self.duplicates += known
@@ -168,6 +168,7 @@ class Numbering:
         # A reader that began in the middle does not want the earlier events, even if they are stored again.
         seen.add(1 if self.position.since_ns and not highest else first, last)
         seen.entry_seq = entry.seq
+        seen.is_skipped = False
         missed = max(0, first - highest - 1) if highest else 0
         return make_batch(
             seen=known, missed=missed, previous_seq=previous_seq, late=last < highest, hlc=header.hlc

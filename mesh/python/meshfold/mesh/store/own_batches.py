@@ -282,7 +282,9 @@ class OwnBatches:
         position = self._position
         source = _source(route, opened)
         seen = position.sources.get(source)
-        if seen is None and (position.since_ns or position.is_of_earlier_run(source, opened.header.hlc)):
+        if (seen is None or seen.is_skipped) and (
+            position.since_ns or position.is_of_earlier_run(source, opened.header.hlc)
+        ):
             return False
         return opened.header.first_seq > (0 if seen is None else seen.last) + 1
 

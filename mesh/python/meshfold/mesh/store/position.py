@@ -43,6 +43,8 @@ class Seen(msgspec.Struct, array_like=True):
     last_hlc: int = 0
     #: the lowest number that was read and has to come again; 0 if there is none
     unfinished: int = 0
+    #: whether a skip has left out the events after these, so that the next gap is no loss
+    is_skipped: bool = False
 
     @property
     def last(self) -> int:
@@ -224,6 +226,20 @@ class Position(msgspec.Struct, array_like=True):
         """Return the position after a rewind to a time. It is never ahead of this one."""
         next_ns = self.anchor.time_ns + 1 if self.anchor.seq else self.since_ns or 0
         return Position(since_ns=min(since_ns, next_ns), missed=self.missed)
+
+    def skipped_to(self, since_ns: int) -> Position:
+        """Return the position after a skip to a later time.
+
+        It keeps the numbers that came from the outboxes of its node, because the broker may store their events after that time.
+        """
+        own = {
+            source: msgspec.structs.replace(seen, is_skipped=True)
+            for source, seen in self.sources.items()
+            if self.ahead and not seen.entry_seq
+        }
+        return Position(
+            since_ns=since_ns, sources=own, missed=self.missed, ahead=dict.fromkeys(self.ahead, 0)
+        )
 
     def merge(self, other: Position) -> None:
         """Add the event numbers of another position."""
