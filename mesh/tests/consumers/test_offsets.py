@@ -113,3 +113,26 @@ async def test_a_skip_that_arrives_after_an_outage_repeats_no_own_event(
     assert sums == [100, 107, 127, 130]
     (row,) = (await mesh.command("consumer show sums --json")).json["consumers"]
     assert (row["lag"], row["missed"], row["pending"]) == (0, 0, None)
+
+
+async def test_an_event_that_is_read_again_is_not_counted_as_recovered(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    handlers = list[mf.Consumer]()
+    handled = list[int]()
+
+    async def handle(number: int) -> None:
+        await asyncio.sleep(3600 if number == 1 and len(handlers) == 1 else 0)
+        handled.append(number)
+
+    async def handling(node: mf.Node, stop: asyncio.Event) -> None:
+        handlers.append(node.on(NUMBERS, concurrency=2)(handle))
+
+    feed, _ = await mesh.start("feed", ("worker", handling))
+    for number in (1, 2):
+        await feed.publish(NUMBERS, number, key=str(number))
+        await mesh.advance(1)
+    mesh.kill("worker")
+    await mesh.restart("worker")
+    await mesh.until(lambda: handled == [2, 1])
+    assert handlers[-1].counters["recovered"] == 0
+    assert "shared_dead_letters" not in handlers[-1].counters

@@ -45,7 +45,7 @@ class _LocalSupervisor(TaskSupervisor):
     @property
     def counters(self) -> dict[str, int]:
         runner = self.runner
-        return dict(self._counters if runner is None else runner.counters)
+        return self._counters if runner is None else runner.totals.counters(runner.counters)
 
     async def _attempt(self) -> None:
         await self._checkpoints.open()
@@ -60,7 +60,7 @@ class _LocalSupervisor(TaskSupervisor):
         self._recovery = self._scope.call_later(wait_s, self._clear_old_problem)
 
     def _run_ended(self, runner: TaskRunner) -> None:
-        self._counters = runner.counters
+        self._counters = runner.totals.counters(runner.counters)
         if self._recovery is not None:
             self._recovery.cancel()
 
@@ -99,4 +99,4 @@ class LocalConsumer(TaskConsumer):
         """See `Consumer.tasks`."""
         supervisor = self._supervisor
         node = None if supervisor.runner is None else self._host.me.name
-        return [TaskStatus(supervisor.definition.name.task, node, 0, supervisor.counters)]
+        return [TaskStatus(supervisor.definition.name.task, node, 0, dict(supervisor.counters))]

@@ -38,6 +38,8 @@ class Batch(msgspec.Struct, frozen=True):
     loss_reason: str = "link_loss"
     #: whether later events of its incarnation came first
     late: bool = False
+    #: whether it is late because it was missing, and not because an earlier run has left it unfinished
+    is_recovered: bool = False
     #: the hybrid clock of its writer when it was sealed
     hlc: int = 0
     #: of the schema with `schema_id`; empty in a live batch, and if nobody has described it

@@ -47,6 +47,12 @@ class Numbering:
         self._lasting = lasting
         #: the number of the last entry that was read
         self.entry_seq = 0
+        #: by source: the numbers among which an earlier run has left events unfinished
+        self._unfinished = {
+            source: range(seen.unfinished, seen.last + 1)
+            for source, seen in position.sources.items()
+            if seen.unfinished
+        }
         self._chunks = Reassembly()
         self._entries_since_chunk = 0
         #: events that were skipped because the reader had them, and because it gets no key for them
@@ -171,7 +177,12 @@ class Numbering:
         seen.is_skipped = False
         missed = max(0, first - highest - 1) if highest else 0
         return make_batch(
-            seen=known, missed=missed, previous_seq=previous_seq, late=last < highest, hlc=header.hlc
+            seen=known,
+            missed=missed,
+            previous_seq=previous_seq,
+            late=last < highest,
+            is_recovered=last < highest and last not in self._unfinished.get(source, ()),
+            hlc=header.hlc,
         )
 
     def _touch(self, source: bytes, hlc: int) -> Seen:

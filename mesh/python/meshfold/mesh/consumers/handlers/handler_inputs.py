@@ -188,7 +188,7 @@ class HandlerInputs:
     def _count_gaps(self, batch: Batch) -> None:
         if batch.missed:
             self._drop(batch, batch.loss_reason, batch.missed)
-        if batch.late:
+        if batch.is_recovered:
             self._drop(batch, "link_loss", -batch.count)
             self._state.counters["recovered"] += batch.count - batch.seen
 

@@ -232,7 +232,7 @@ class TaskInputs(ABC):
         account.drop(batch.loss_reason, batch.missed)
         account.drop("epoch_unknown", self.reader.unreadable - self._unreadable)
         self._unreadable = self.reader.unreadable
-        if batch.late:
+        if batch.is_recovered:
             self._graph.counters["recovered"] += batch.count - batch.seen
             account.drop("link_loss", batch.seen - batch.count)
         account.drop("dead_letter", unusable)
