@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import UTC, datetime
 from typing import Any
 
 import meshfold as mf
@@ -136,3 +137,37 @@ async def test_an_event_that_is_read_again_is_not_counted_as_recovered(simulated
     await mesh.until(lambda: handled == [2, 1])
     assert handlers[-1].counters["recovered"] == 0
     assert "shared_dead_letters" not in handlers[-1].counters
+
+
+async def test_a_rewind_replaces_the_dead_letters_and_no_redrive_doubles_their_events(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures("refused")
+    began = datetime.fromtimestamp(0, UTC).isoformat()
+    errors: dict[int, type[Exception]] = {2: mf.Rejected, 101: mf.Rejected}
+
+    def check(number: int) -> int:
+        if number in errors:
+            raise errors[number]("refused")
+        return number
+
+    feed, worker = await mesh.start("feed", "worker")
+    sums = list[int]()
+    feed.on(SUMS, name="results")(sums.append)
+    windows = worker.pipe(NUMBERS).map(check).window(width="10s", aggregate=lambda values: check(sum(values)))
+    windows.into(SUMS, name="sums", retry=mf.Retry(100, backoff_max=1))
+    for number, time_s in ((100, 1), (1, 2), (2, 3), (50, 30)):
+        await feed.publish(NUMBERS, number, time=(1_893_000_000 + time_s) * 10**9)
+    await mesh.advance(3)
+    assert (await mesh.command("consumer show sums --json")).json["consumers"][0]["dead"] == 2
+
+    errors = {100: ValueError}
+    await mesh.command(f"consumer rewind sums --to {began} --yes")
+    await mesh.advance(1)
+    refused = await mesh.command("consumer redrive sums", check=False)
+    errors = {}
+    await mesh.advance(5)
+    assert sums == [103]
+    assert "after a rewind" in refused.out + refused.err
+    assert not (await mesh.status()).problems

@@ -23,6 +23,8 @@ class AppliedCommands(msgspec.Struct, array_like=True):
     #: the last request about dead letters, and its answer
     request: str = ""
     letters: ChangedLetters = ChangedLetters()
+    #: of a pipeline: how far it had read before a rewind, by the broker's clock
+    rewound_from_ns: int = 0
 
     @classmethod
     def of(cls, saved: Mapping[str, bytes]) -> AppliedCommands:

@@ -298,6 +298,12 @@ class DeadLetters:
         self._redriven |= dict.fromkeys(numbers)
         self._unsaved.redriven += numbers
 
+    def cancel_redrives(self) -> None:
+        """Remove all marks. The letters stay."""
+        self._redriven.clear()
+        # No change can say that.
+        self._saved_bytes = 0
+
     def redriven(self) -> Iterator[Letter]:
         """Yield the marked letters. Do not change the store meanwhile."""
         return map(self._letters.__getitem__, self._redriven)

@@ -177,7 +177,10 @@ class TaskRunner(ABC):
 
     @abstractmethod
     def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
-        """Deliver dead letters again. Return those that it can use."""
+        """Deliver dead letters again. Return those that it can use.
+
+        :raises WiringError: while a pipeline reads events again after a rewind
+        """
 
     @abstractmethod
     def discard(self, letters: Sequence[Letter]) -> list[Letter]:

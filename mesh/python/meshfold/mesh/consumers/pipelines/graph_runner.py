@@ -9,7 +9,7 @@ from typing import Final
 
 from meshfold.core import Graph
 from meshfold.core.concurrency.tasks import first_of
-from meshfold.core.errors import NotLeader, SchemaMismatch
+from meshfold.core.errors import NotLeader, SchemaMismatch, WiringError
 from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
@@ -19,6 +19,7 @@ from meshfold.mesh.consumers.dead_letters import DeadLetters, Letter
 from meshfold.mesh.consumers.packed import converted_pieces
 from meshfold.mesh.consumers.partitions.totals import Totals
 from meshfold.mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, CheckpointPace
+from meshfold.mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
 from meshfold.mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold.mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
@@ -168,6 +169,15 @@ class GraphRunner(TaskRunner):
 
     def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
         """See `TaskRunner.redrive`."""
+        position = self.position()
+        read_ns = max(position.anchor.time_ns, position.since_ns or 0)
+        if letters and read_ns < self.commands.rewound_from_ns and not self.inputs.caught_up:
+            name = self.spec.name.work
+            raise WiringError(
+                f"{name} is reading events again after a rewind, so a redrive could count them twice",
+                fix="wait until it has caught up. If its dead-letter store is full, discard the letters that the rewind covers",
+                item=name,
+            )
         redriven = self.task.redrive([letter for letter in letters if self._can_take(letter)])
         self.state.counters["redriven"] += self.totals.letters(redriven)
         return redriven
@@ -199,7 +209,7 @@ class GraphRunner(TaskRunner):
                 state.counters["skipped"] += skipped or 0
             else:
                 state.clear("all" if command.action == "reset" else "state")
-                self.inputs.rewound()
+                self._rewound(position, command.since_ns)
             if command.action == "reset":
                 del state.counters["missed"], state.counters["recovered"]
             target = moved(position, command)
@@ -207,6 +217,15 @@ class GraphRunner(TaskRunner):
             state.commands.seek = CommandResult(command.id, skipped)
             state.head.trial = None
             self._steps.stop()
+
+    def _rewound(self, before: Position, since_ns: int) -> None:
+        """The results that were skipped since then are computed again. The letter of an event goes when that is read."""
+        self.inputs.rewound()
+        self.commands.rewound_from_ns = max(self.commands.rewound_from_ns, before.anchor.time_ns)
+        dead = self.dead
+        dead.cancel_redrives()
+        results = (letter for letter in dead.find() if letter.id.startswith(RESULT_PREFIX))
+        dead.remove(letter for letter in results if letter.at_ms >= since_ns // 10**6)
 
     def position(self) -> Position:
         """See `TaskRunner.position`."""

@@ -23,7 +23,7 @@ from meshfold.core.operators.savepoints import Savepoints, StepFailure, StepOutc
 from meshfold.mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH
 from meshfold.mesh.consumers.pipelines.task import TaskContext
 
-__all__ = ("DEFAULT_RETRY", "StepAttempts", "StepKind")
+__all__ = ("DEFAULT_RETRY", "RESULT_PREFIX", "StepAttempts", "StepKind")
 
 #: Few attempts, because an error that repeats holds up all later events.
 DEFAULT_RETRY: Final = Retry(3)
@@ -31,6 +31,8 @@ DEFAULT_RETRY: Final = Retry(3)
 RESULT_LETTERS_MAX: Final = 100
 #: Characters of an error in the letter of a result, so that its advice is not cut off.
 _ERROR_CHARS_MAX: Final = 400
+#: The id of the letter of a skipped result begins with this.
+RESULT_PREFIX: Final = "result-"
 _RETRYING: Final = "retrying"
 
 #: What a step works on: input events, initial events, the results of actors, the time, or an action such as the progress of a source.
@@ -220,7 +222,7 @@ class StepAttempts:
             "rewind the consumer to compute it again)"
         )
         self._context.dead.add_without_event(
-            f"result-{digest[:24]}", self._route, reason, events=count, attempts=attempts
+            RESULT_PREFIX + digest[:24], self._route, reason, events=count, attempts=attempts
         )
 
 
