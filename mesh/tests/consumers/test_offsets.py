@@ -171,3 +171,25 @@ async def test_a_rewind_replaces_the_dead_letters_and_no_redrive_doubles_their_e
     assert sums == [103]
     assert "after a rewind" in refused.out + refused.err
     assert not (await mesh.status()).problems
+
+
+RULES = """
+[roles.worker]
+reads = ["feed/>"]
+runs = ["sums"]
+[roles.reader]
+reads = [">"]
+[nodes]
+worker = ["worker"]
+reader = ["feed"]
+"""
+
+
+@pytest.mark.mesh(rules=RULES)
+async def test_a_node_that_may_not_run_a_consumer_cannot_make_it_wait(simulated_mesh: SimulatedMesh) -> None:
+    feed = await simulated_mesh.start("feed")
+    await feed.pipe(NUMBERS).into(mf.route("feed/line/copy", int, keep="1d"), name="sums").ready()
+    await feed.publish(NUMBERS, 100)
+    worker = await simulated_mesh.start("worker")
+    consumer = declare(worker, failover=True)
+    await simulated_mesh.until(lambda: consumer.counters["read"], 10)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from meshfold.consensus import check_name
@@ -13,11 +13,12 @@ from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import EVERYTHING, missing_grant, require_admin
 from meshfold.security import GrantBook, Identity
-from meshfold.security.capability import pattern_covers
+from meshfold.security.capability import Capability, pattern_covers
 
 __all__ = (
     "JOURNALS",
     "TaskName",
+    "allow_running",
     "default_name",
     "is_valid_name",
     "may_list_consumer",
@@ -114,7 +115,15 @@ def require_work(book: GrantBook, member: Identity, work: str, *actions: Action)
 
 def may_run(book: GrantBook, member: Identity, name: str) -> bool:
     """Return whether a member may run the consumer with a name with failover."""
-    return book.allows_any(member.tag, [Action.OWN], _address(name, "main", "state"))
+    return book.probe(member.tag, Action.OWN, _address(name, "main", "state")).allowed
+
+
+def allow_running(capabilities: Iterable[Capability], name: str) -> bool:
+    """Return whether a grant with these capabilities would make `may_run` true."""
+    journal = _address(name, "main", "state").text
+    return any(
+        right.actions & Action.OWN and pattern_covers(right.pattern, journal) for right in capabilities
+    )
 
 
 def may_list_consumer(book: GrantBook, member: Identity, name: str, inputs: Collection[str]) -> bool:

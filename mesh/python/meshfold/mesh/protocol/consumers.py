@@ -185,6 +185,8 @@ class ListedTask(Record, frozen=True):
     command: ConsumerCommand | None
     #: all that its inputs have stored, also what has expired. A route that was never stored is left out
     stored: _Inputs
+    #: whether its node may run it with failover, and so could move its checkpoint to the broker
+    may_fail_over: bool = False
 
 
 class TaskPage(Record, frozen=True):

@@ -10,6 +10,7 @@ import msgspec
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import VersionConflict
 from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.work_names import allow_running
 from meshfold.mesh.protocol.rules import EARLIER_MAX, Revision
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.rules import NO_RULES, GrantedRights, MeshRules, parse_rules
@@ -108,6 +109,11 @@ class RulesLog:
     def gives(self, node: str, grant: Grant, terms: RenewalTerms, now_ms: int) -> bool:
         """Whether a node has to hold a grant with these capabilities and terms."""
         return GrantedRights(grant.capabilities, terms.until_ms) in self.current.grants_of(node, now_ms)
+
+    def lets_run(self, node: str, consumer: str) -> bool:
+        """Whether the rules let a node run a consumer with failover."""
+        rights = () if self.is_open else self.current.grants_of(node, self._clock.now_ms())
+        return self.is_open or any(allow_running(given.capabilities, consumer) for given in rights)
 
     def _site_bytes(self, site: str) -> int | None:
         """Return the `store` of the first link that names a site."""

@@ -202,11 +202,17 @@ class MigrationToBroker(_Migration):
         return not any(task.failover for task in listed) and bool(self._holders(listed))
 
     def _holders(self, listed: Sequence[ListedTask]) -> list[str]:
-        """Return the other nodes with a checkpoint on their disks. If this node has one too, only those that are ahead of it."""
+        """Return the other nodes with a checkpoint on their disks. If this node has one too, only those that are ahead of it.
+
+        Every reader of a route can register any name. So only the nodes count that may run the consumer with failover.
+        """
         others = [
             task
             for task in listed
-            if not task.failover and task.node != self._node and self._is_same_consumer(task)
+            if not task.failover
+            and task.may_fail_over
+            and task.node != self._node
+            and self._is_same_consumer(task)
         ]
         if others and self._disk.state.parts:
             offset = self._main.offset(self._disk.state.joined())

@@ -22,9 +22,11 @@ from meshfold.mesh.member.audit_log import AuditLog
 from meshfold.mesh.member.authorization import require_action
 from meshfold.mesh.member.work_names import (
     TaskName,
+    allow_running,
     may_list_consumer,
     require_consumer_control,
     require_work,
+    work_pattern,
 )
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.consumers import (
@@ -55,6 +57,7 @@ from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold.mesh.protocol.store import RouteState
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.store.entry import Origin
+from meshfold.mesh.voter.rules_log import RulesLog
 from meshfold.mesh.voter.store.catalog import PREFIX, TaskRecord, task_key
 from meshfold.mesh.voter.store.record_quotas import RecordQuotas
 from meshfold.security import GrantBook, Identity
@@ -90,6 +93,7 @@ class ConsumerRecords:
         audit: AuditLog,
         handlers: Handlers,
         log: RaftLog,
+        rules: RulesLog,
         quotas: RecordQuotas,
         require: Callable[[Identity, Action, str], Address],
         state: Callable[[str], RouteState | None],
@@ -97,6 +101,7 @@ class ConsumerRecords:
         self._book = book
         self._audit = audit
         self._log = log
+        self._rules = rules
         self._quotas = quotas
         self._require = require
         self._state = state
@@ -122,6 +127,7 @@ class ConsumerRecords:
 
     def _checked(self, sender: Identity, query: RegisterTask) -> TaskRecord:
         name = TaskName(query.name, query.task)
+        work_pattern(name.work)
         try:
             progress = msgspec.msgpack.decode(query.progress, type=TaskProgress)
         except msgspec.MsgspecError as error:
@@ -240,6 +246,14 @@ class ConsumerRecords:
             progress=record.progress,
             command=self._command(key),
             stored=[_count(route, state) for route, state in self._states(record)],
+            may_fail_over=self._may_fail_over(record),
+        )
+
+    def _may_fail_over(self, record: TaskRecord) -> bool:
+        """A node that is stopped may not have got the grant of its role yet."""
+        held = self._book.grants_of(bytes.fromhex(record.node_id))
+        return self._rules.lets_run(record.node, record.name) or any(
+            allow_running(grant.capabilities, record.name) for grant in held
         )
 
     def _states(self, record: TaskRecord) -> Iterator[tuple[str, RouteState]]:

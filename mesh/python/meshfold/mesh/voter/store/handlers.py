@@ -148,7 +148,7 @@ class StoreHandlers:
         handlers.serve(DURABLE_PURGE, self.purge)
         handlers.serve(DURABLE_STORE, self.store)
         self._tasks = ConsumerRecords(
-            trust.book, records.audit, handlers, log, self._quotas, self._require, self._stored.state
+            trust.book, records.audit, handlers, log, rules, self._quotas, self._require, self._stored.state
         )
 
     def journals(self) -> list[str]:
