@@ -6,8 +6,9 @@ import asyncio
 
 import meshfold as mf
 import pytest
-from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, WiringError
+from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, TransportTimeout, WiringError
 from meshfold.mesh.protocol.replicas import REPLICA_ADMIT, AdmitReplica
+from meshfold.mesh.store.outbox import Outbox
 from meshfold.security import NodeKeys
 from meshfold.security.replica import ReplicaKeys
 from meshfold.testing import SimulatedMesh
@@ -19,6 +20,7 @@ SECRET = mf.route("office/sales/margin", int)
 RULES = """
 [roles.shop]
 reads = ["office/sales/prices"]
+runs = ["order"]
 [roles.office]
 reads = ["shop/>"]
 [nodes]
@@ -77,6 +79,28 @@ async def test_one_replica_handles_each_event_and_the_outbox_of_a_killed_one_is_
     await mesh.advance(15)
     assert not (await mesh.status()).problems
     assert (await mesh.restart(handling)).id == handling.id
+
+
+async def test_with_failover_the_offset_waits_until_the_broker_has_what_a_replica_has_published(
+    mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def shop_app(node: mf.Node, stop: asyncio.Event) -> None:
+        @node.on(PRICES, failover=True)
+        async def order(price: int) -> None:
+            await node.publish(ORDERS, price, until="queued")
+
+    _, office = await mesh.start(shop_app, "office")
+    await add_workers(mesh)
+    await mesh.start("first")
+    await office.publish(PRICES, 1, until="stored")
+    await mesh.advance(1)
+    monkeypatch.setattr(
+        Outbox,
+        "sendable",
+        property(lambda outbox: outbox.sent if outbox.rows.name == ORDERS.address else outbox.written),
+    )
+    with pytest.raises(TransportTimeout):
+        await office.publish(PRICES, 2, until="stored", timeout=3)
 
 
 async def test_one_replica_runs_a_pipeline_and_the_next_continues_with_its_state(mesh: SimulatedMesh) -> None:

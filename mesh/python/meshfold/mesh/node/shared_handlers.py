@@ -54,17 +54,18 @@ class NodeBeside(NamedTuple):
 
 
 class _Finishing:
-    """Waits for what a handler has returned, and until what it has published is on the disk of its replica."""
+    """Waits for what a handler has returned, and until what it has published is on the disk of its replica, or with failover at the broker."""
 
-    def __init__(self, result: object, store: LazyStore) -> None:
+    def __init__(self, result: object, store: LazyStore, *, failover: bool) -> None:
         self._result = result
         self._store = store
+        self._failover = failover
 
     def __await__(self) -> Generator[Any, None, None]:
         result = self._result
         while inspect.isawaitable(result):
             result = yield from result.__await__()
-        yield from self._store.wait_for_outputs().__await__()
+        yield from self._store.wait_for_outputs(at_broker=self._failover).__await__()
 
 
 class _SharedConsumer(Supervised, Consumer):
@@ -177,8 +178,10 @@ class SharedHandlers:
         if name in self._keys():
             raise name_in_use(name, "handler")
         replica.trust.require(Action.META_READ, route)
+        failover = options is not None and options.failover
         finishing = dataclasses.replace(
-            spec, function=lambda argument: _Finishing(spec.function(argument), replica.store)
+            spec,
+            function=lambda argument: _Finishing(spec.function(argument), replica.store, failover=failover),
         )
         return self._add(
             replica,

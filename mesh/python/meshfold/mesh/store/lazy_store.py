@@ -120,10 +120,10 @@ class LazyStore:
         if self._routes is not None:
             await self._routes.earlier.wait_until_sent()
 
-    async def wait_for_outputs(self) -> None:
-        """See `Committer.wait_for_outputs`."""
+    async def wait_for_outputs(self, *, at_broker: bool = False) -> None:
+        """See `DurableRoutes.wait_for_outputs`."""
         if self._routes is not None:
-            await self._routes.committer.wait_for_outputs()
+            await self._routes.wait_for_outputs(at_broker=at_broker)
 
     def outbox_rows(self) -> list[OutboxRow]:
         """See `DurableRoutes.outbox_rows`."""
