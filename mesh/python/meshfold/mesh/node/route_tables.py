@@ -280,7 +280,7 @@ class _Tables:
                 delivered=sum(edge.counters.delivered for edge in edges),
                 dropped=dict(dropped),
                 depth=sum(edge.counters.pending for edge in edges),
-                waiting=sum(edge.counters.pending for edge in edges if edge.operator is None),
+                waiting=sum(edge.counters.pending for edge in edges if _is_awaited(edge)),
                 task=task,
             )
             rows.append(row)
@@ -309,6 +309,11 @@ class _Tables:
             keys_evicted=self._me.graph.flow.keys_evicted(bridge.route),
             trace=self._traces.get(bridge.route.text),
         )
+
+
+def _is_awaited(edge: EdgeInfo) -> bool:
+    """An operator keeps events on purpose, and nobody has to read the reports of a network."""
+    return edge.operator is None and edge.route.addr.plane != "debug"
 
 
 def _grouped(pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
