@@ -9,6 +9,7 @@ from typing import Any
 import meshfold as mf
 import pytest
 from meshfold.core.errors import WiringError
+from meshfold.mesh.consumers.pipelines import live_inputs
 from meshfold.testing import SimulatedMesh
 
 NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
@@ -193,3 +194,29 @@ async def test_a_node_that_may_not_run_a_consumer_cannot_make_it_wait(simulated_
     worker = await simulated_mesh.start("worker")
     consumer = declare(worker, failover=True)
     await simulated_mesh.until(lambda: consumer.counters["read"], 10)
+
+
+async def test_latest_values_do_not_pile_up_while_a_pipeline_retries(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures("division")
+    monkeypatch.setattr(live_inputs, "AHEAD_MAX", 3)
+    limits = mf.route("feed/line/limits", int, latest=True)
+    divisors = [0]
+    seen = list[int]()
+
+    def build(graph: mf.Graph) -> None:
+        graph.pipe(NUMBERS).map(lambda number: number // divisors[-1]).into(SUMS)
+        graph.observe(limits, lambda event: seen.append(event.value))
+
+    feed, worker = await mesh.start("feed", "worker")
+    worker.pipeline("sums", retry=mf.Retry(100, backoff_max=1))(build)
+    await feed.publish(NUMBERS, 1)
+    await mesh.advance(1)
+    for limit in range(20):
+        await feed.publish(limits, limit)
+        await mesh.advance(0.1)
+    divisors.append(1)
+    await mesh.until(lambda: 19 in seen)
+    assert seen == [0, 1, 19]

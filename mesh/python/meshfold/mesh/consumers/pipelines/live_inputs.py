@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from meshfold.core import EventStream, Graph, Route
+from meshfold.core import Event, EventStream, Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh.consumers.piece import Piece
@@ -53,6 +53,8 @@ class LiveInputs:
         self.on_arrival: Callable[[], object] = int
         self._room = asyncio.Event()
         self._read_ns: int | None = None
+        #: by route and key: the last piece with a latest value
+        self._latest: dict[tuple[Route[Any], str | None], Piece] = {}
 
     async def start(
         self,
@@ -78,7 +80,7 @@ class LiveInputs:
                 values = Graph()
                 scope.defer(values.close)
                 # The first values must all fit, because the task does not take any before it has them.
-                values.observe(route, lambda event: self._add(Piece([event])))
+                values.observe(route, self._add_latest)
                 reader = context.durable.read_latest(scope, route, values)
                 if context.log.policy_sync.hears_voters:
                     with contextlib.suppress(TransportTimeout):
@@ -104,6 +106,15 @@ class LiveInputs:
             self._read_ns = read_ns
             self._add(Piece([], action=publish, needs_checkpoint=False))
 
+    def _add_latest(self, event: Event[Any]) -> None:
+        """If the task is far behind, a value replaces the one of its key that waits. So their number is bounded by the keys."""
+        waiting = self._latest.get((event.route, event.key))
+        if waiting is not None and len(self.pieces) >= AHEAD_MAX and waiting is not self.pieces[0]:
+            waiting.events[0] = event
+        else:
+            piece = self._latest[event.route, event.key] = Piece([event])
+            self._add(piece)
+
     def _add(self, piece: Piece) -> None:
         self.pieces.append(piece)
         self.on_arrival()
@@ -111,6 +122,9 @@ class LiveInputs:
     def done(self, count: int) -> None:
         """Learn that so much of the first piece is done."""
         piece = self.pieces.popleft()
+        for event in piece.events:
+            if self._latest.get((event.route, event.key)) is piece:
+                del self._latest[event.route, event.key]
         if count < piece.size:
             self.pieces.appendleft(replace(piece, events=piece.events[count:]))
         self._room.set()
