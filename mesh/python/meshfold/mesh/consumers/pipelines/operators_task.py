@@ -46,7 +46,7 @@ _log = get_logger("meshfold.mesh")
 
 #: Installs operators in a graph.
 Build = Callable[[Graph], object]
-#: The latest event of a route is saved only up to this size. Operators save the values that they need themselves.
+#: The latest event of a route is saved only up to this size, and not if it is shreddable. Operators save the values that they need themselves.
 LATEST_BYTES_MAX: Final = 256 * 1024
 _LATEST: Final = "latest "
 #: The most steps with results of actors before the task returns to its inputs.
@@ -375,7 +375,7 @@ class OperatorsTask(Task):
             if route in self._wiring.inner:
                 continue
             if route in self._routes and (event := graph.latest(route)) is not None:
-                if event.payload_size <= LATEST_BYTES_MAX and not route.placeholders:
+                if event.payload_size <= LATEST_BYTES_MAX and not (route.placeholders or route.shreddable):
                     parts[_LATEST + route.address] = described(route, pack_event(event))
             elif route not in self._routes and published(graph, route):
                 raise WiringError(
