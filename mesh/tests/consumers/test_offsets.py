@@ -7,9 +7,11 @@ from datetime import UTC, datetime
 from typing import Any
 
 import meshfold as mf
+import msgspec
 import pytest
 from meshfold.core.errors import WiringError
 from meshfold.mesh.consumers.pipelines import live_inputs
+from meshfold.mesh.protocol.consumers import CONSUMER_REGISTER, RegisterTask, TaskProgress
 from meshfold.testing import SimulatedMesh
 
 NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
@@ -194,6 +196,9 @@ async def test_a_node_that_may_not_run_a_consumer_cannot_make_it_wait(simulated_
     worker = await simulated_mesh.start("worker")
     consumer = declare(worker, failover=True)
     await simulated_mesh.until(lambda: consumer.counters["read"], 10)
+    progress = msgspec.msgpack.encode(TaskProgress([]))
+    with pytest.raises(WiringError):
+        await feed.query(CONSUMER_REGISTER, RegisterTask("x" * 100, "main", "handler", 0, progress))
 
 
 async def test_latest_values_do_not_pile_up_while_a_pipeline_retries(
