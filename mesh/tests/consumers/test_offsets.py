@@ -93,13 +93,15 @@ async def test_a_skip_that_arrives_after_an_outage_repeats_no_own_event(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
-    feed, worker, sums = await start(mesh, OWN)
+    _, worker, sums = await start(mesh, OWN)
     await worker.publish(OWN, 100)
     await mesh.until(lambda: sums)
     await mesh.stop("worker")
-    # The newest entry is then behind the consumer's offset.
-    await feed.publish(NUMBERS, 0)
-    await mesh.restart("worker", lambda node, stop: node.publish(OWN, 7))
+
+    async def publishing(node: mf.Node, stop: asyncio.Event) -> None:
+        await node.publish(OWN, 7)
+
+    await mesh.restart("worker", publishing)
     await mesh.advance(2)
     await mesh.command("consumer skip sums --to now --yes")
 

@@ -42,14 +42,12 @@ class ConnectorRun(Bridge):
     def __init__(
         self,
         parent: Scope,
-        kind: Literal["source", "sink"],
         name: str,
         node: str,
         route: Route[Any],
         election: Election | None,
     ) -> None:
-        super().__init__(route, parent, f"the {kind} {name}")
-        self.kind: Literal["source", "sink"] = kind
+        super().__init__(route, parent, f"the source {name}")
         self.name = name
         self._client = client_name(node, name, failover=election is not None)
         self._election = election
@@ -140,7 +138,7 @@ class ConnectorRun(Bridge):
         """Return its part of the node's report."""
         return ConnectorRow(
             name=self.name,
-            kind=self.kind,
+            kind="source",
             route=self.route.text,
             state=self._phase,
             counters=dict(self.counters),

@@ -11,7 +11,6 @@ from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.core.ports.connectors import Sink, Source
 from meshfold.mesh.connecting.options import SinkOptions, SourceOptions, election_of
-from meshfold.mesh.connecting.run import ConnectorRun
 from meshfold.mesh.connecting.side_routes import quality_route, refused_route
 from meshfold.mesh.connecting.sink_run import SinkDefinition
 from meshfold.mesh.connecting.source_run import SourceRun
@@ -55,7 +54,7 @@ class ConnectorRuns:
         self._share = share
         self._write_servers = write_servers
         self._election = election
-        self._runs: dict[str, ConnectorRun] = {}
+        self._runs: dict[str, SourceRun] = {}
         self._sinks: dict[str, tuple[Consumer, SinkDefinition]] = {}
 
     def rows(self) -> list[ConnectorRow]:
@@ -74,7 +73,7 @@ class ConnectorRuns:
                 item=options.name,
             )
         self._require_free(options.name)
-        options.require_own_tags(run.options for run in self._runs.values() if isinstance(run, SourceRun))
+        options.require_own_tags(run.options for run in self._runs.values())
         route = options.route
         sides: list[Route[Any]] = [quality_route(route), refused_route(route)]
         requests = [] if options.setpoints is None else [options.setpoints.request]
@@ -83,9 +82,10 @@ class ConnectorRuns:
         shares = [self._durable_share(output) for output in (route, *sides)]
         election = self._election(election_of(options.name)) if options.failover else None
         committer = self._routes.committer
-        return self._start(
-            SourceRun(self._me, self._scope, committer, shares, self._serve, source, options, election)
-        )
+        run = SourceRun(self._me, self._scope, committer, shares, self._serve, source, options, election)
+        self._runs[run.name] = run
+        run.start()
+        return run
 
     def _durable_share(self, route: Route[Any]) -> DurableShare:
         share = self._share(route)
@@ -115,8 +115,3 @@ class ConnectorRuns:
             raise WiringError(f"there is a {kind} {name} already", fix="use another name", item="name")
         if len(self._runs) + len(self._sinks) >= CONNECTORS_MAX:
             raise WiringError(f"a node has at most {CONNECTORS_MAX} sources and sinks", item="name")
-
-    def _start(self, run: ConnectorRun) -> Bridge:
-        self._runs[run.name] = run
-        run.start()
-        return run

@@ -47,7 +47,7 @@ class SourceRun(ConnectorRun):
         options: SourceOptions,
         election: Election | None,
     ) -> None:
-        super().__init__(parent, "source", options.name, me.name, options.route, election)
+        super().__init__(parent, options.name, me.name, options.route, election)
         self._graph = me.graph
         self._serve = serve
         self._source = source

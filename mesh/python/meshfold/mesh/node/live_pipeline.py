@@ -45,7 +45,7 @@ class LivePipeline(Supervised, Consumer):
         """See `Consumer.tasks`."""
         return [TaskStatus("main", self._node if self.running else None, 0, dict(self.counters))]
 
-    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
+    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """See `Consumer.ready`."""
         return Reply(self._wait_ready(to_seconds(timeout, "timeout")), self._loop)
 
