@@ -47,6 +47,31 @@ async def test_the_outbox_refills_what_the_server_had_not_synced(
     assert await stored(mesh) == list(range(count + publishes_again))
 
 
+async def test_the_lag_is_right_after_the_server_has_used_lost_numbers_again(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    """The voter has forgotten the lost messages too, so it sees no loss. The reader has counted them."""
+    mesh = simulated_mesh
+    seen: list[int] = []
+    meter, office = await mesh.start("meter", "office")
+    office.on(READINGS, name="save")(seen.append)
+    await meter.publish(READINGS, 0, until="durable")
+    await mesh.advance(6)
+    for number in range(1, 9):
+        await meter.publish(READINGS, number, until="durable")
+        await mesh.advance(0.25)
+    mesh.cut_power(*HOST, unsynced=2.1)
+    await mesh.restart("broker")
+    await mesh.start("hub")
+    meter = await mesh.start("meter")
+    for number in range(9, 29):
+        await meter.publish(READINGS, number, until="durable")
+    await mesh.until(lambda: len(seen) == 29)
+    await mesh.advance(3)
+    (row,) = (await mesh.command("consumer ls --json")).json["consumers"]
+    assert (row["lag"], row["missed"]) == (0, 0)
+
+
 async def test_a_route_on_which_only_an_earlier_run_has_published_is_refilled(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -116,7 +116,9 @@ class MissingEvents:
         known = self._position.passed.get(address)
         events = state.expired_events + state.events
         unclaimed = 0 if known is None else known.unclaimed
-        self._position.passed[address] = Passed(state.generation, state.newest.seq, events, unclaimed)
+        self._position.passed[address] = Passed(
+            state.generation, state.newest.seq, events, unclaimed, state.newest.time_ns
+        )
 
     def reach(self, route: Route[Any], seq: float = _END) -> None:
         """Note that a route has no entry between the last one that was read and this number. Count those that have expired there."""
@@ -130,7 +132,7 @@ class MissingEvents:
                 self._overtaken.add(route.address)
         elif passed.seq < state.expired_seq < seq:
             events = max(passed.events, state.expired_events)
-            position.passed[route.address] = replace(passed, seq=state.expired_seq, events=events)
+            position.passed[route.address] = replace(passed, seq=state.expired_seq, events=events, time_ns=0)
             self._add_unseen(route.address, events - passed.events)
             self._overtaken.discard(route.address)
         elif passed.seq < state.expired_seq:
@@ -189,7 +191,12 @@ class MissingEvents:
             position.passed.setdefault(address, _NOTHING_PASSED)
         passed = position.passed.get(address)
         if passed is not None and entry.seq > passed.seq:
-            passed = position.passed[address] = replace(passed, seq=entry.seq, events=passed.events + events)
+            passed = replace(passed, seq=entry.seq, events=passed.events + events, time_ns=entry.time_ns)
+            position.passed[address] = passed
+        elif passed is not None and 0 < passed.time_ns < entry.time_ns:
+            # The broker uses the numbers of lost entries again. The voters have lost them too, or they would count anew.
+            del position.passed[address]
+            passed = None
         state = self._states.get(address)
         if state is not None and entry.anchor == state.newest and (passed is None or passed.seq == entry.seq):
             if passed is not None and address in self._overtaken:

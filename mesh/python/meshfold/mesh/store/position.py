@@ -108,6 +108,8 @@ class Passed(msgspec.Struct, array_like=True, frozen=True):
     events: int
     #: expired events that are counted as missed, and that no gap in the numbers has shown yet
     unclaimed: int = 0
+    #: when the entry `seq` was stored; 0 if that is not known
+    time_ns: int = 0
 
 
 def _sum_of(counts: Sequence[Passed]) -> Passed | None:
