@@ -444,6 +444,33 @@ async def test_a_dead_letter_of_a_sink_has_no_secret_and_can_be_redriven(
     await until(lambda: table.rows == [1, -1])
 
 
+async def test_a_redriven_event_is_written_once_although_the_node_is_killed_before_the_answer(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    class SlowTable(Table):
+        async def write(self, events: Sequence[Event[float]], position: bytes) -> None:
+            await super().write(events, position)
+            await asyncio.sleep(1)
+
+    async def gateway(node: Node, stop: asyncio.Event) -> None:
+        node.sink("table", table, of=NUMBERS, batch=1)
+
+    mesh = simulated_mesh
+    table = SlowTable()
+    node = await mesh.start(gateway)
+    for value in (-1.0, -2.0, 1.0):
+        await node.publish(NUMBERS, value)
+    await mesh.advance(3)
+    table.lowest = -5.0
+    await mesh.command("consumer redrive table")
+    await mesh.until(lambda: -2 in table.rows)
+    mesh.kill("gateway")
+    await mesh.restart("gateway")
+    await mesh.advance(5)
+    assert table.rows == [1, -1, -2]
+    assert not (await mesh.status()).problems
+
+
 async def test_with_failover_one_node_runs_and_the_other_continues(mesh: LocalMesh) -> None:
     results = route("hub/line/results", float, keep="1d")
     table = Table()

@@ -169,6 +169,8 @@ class Sink(Protocol):
     async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
         """Return when the peer has the events for good. Storing the position in the same transaction makes that exactly once.
 
+        With failover, a node that has lost its lease may still make a call. So fail if the peer has another position than the last one.
+
         :raises Rejected: if an event can never be written. The node tries the list again in halves, and makes a dead letter of
             each event that is rejected alone
         """

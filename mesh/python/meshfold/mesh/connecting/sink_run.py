@@ -2,6 +2,7 @@
 
 Invariants
 - An offset that the peer gets has passed only events that are written, are in the same call, or are dead letters in a checkpoint.
+- It also names the dead letters that the call redrives. The next call waits until a checkpoint has their removal.
 - The offset of the peer wins, unless the checkpoint knows it and is newer. That includes an earlier one, as after the restore of a backup.
 - A failed write is an attempt only if the peer can be connected right after it, and does not have the events.
 - Each `open` of the sink is followed by one `close`. No message has its secrets.
@@ -18,13 +19,16 @@ from collections import Counter
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final, Literal, NoReturn, TypeVar
 
+import msgspec
+
 from meshfold.core import Event, SystemClock
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import Rejected
+from meshfold.core.errors import DecodeError, Rejected
 from meshfold.core.ports.connectors import Setup, Sink
 from meshfold.mesh.connecting.options import SinkOptions
 from meshfold.mesh.connecting.run import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold.mesh.consumers.dead_letters import Letter
 from meshfold.mesh.consumers.handlers.handler_inputs import StoredTicket
 from meshfold.mesh.consumers.handlers.handler_runner import HandlerDefinition, HandlerRunner, Ticket
 from meshfold.mesh.consumers.runner import RunContext
@@ -40,6 +44,21 @@ T = TypeVar("T")
 
 #: After a rewind or a reset, no offset of the peer counts.
 _END_OF_TIME_NS: Final = 2**63 - 1
+
+
+class _PeerOffset(msgspec.Struct, array_like=True):
+    """What a peer stores with the events of a call."""
+
+    position: Position
+    #: the ids of those that were dead letters. The position had passed them before
+    redriven: list[str]
+
+    @classmethod
+    def decode(cls, stored: bytes) -> _PeerOffset:
+        try:
+            return msgspec.msgpack.decode(stored, type=cls)
+        except msgspec.MsgspecError as error:
+            raise DecodeError(f"not a position: {error}", reason="decode", schema="position") from None
 
 
 def _digest(stored: bytes) -> bytes:
@@ -115,7 +134,7 @@ class _SinkConnection:
     async def _open(self) -> bytes | None:
         stored = await self._task.sink.open(self._setup)
         if stored:
-            Position.decode(stored)
+            _PeerOffset.decode(stored)
         return stored
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
@@ -175,6 +194,8 @@ class SinkRunner(HandlerRunner):
     ) -> None:
         self._task = task
         self._connection = _SinkConnection(scope, context.me.name, task)
+        #: whether the last call has redriven dead letters
+        self._has_redriven = False
         super().__init__(context, scope, task, checkpoints, has_survived=True)
 
     def _create_calls(self, context: RunContext, spec: HandlerSpec) -> HandlerCalls[Ticket]:
@@ -187,10 +208,12 @@ class SinkRunner(HandlerRunner):
         stored, _ = await self._connection.connect()
         head = self._state.head
         if stored is not None:
-            offset = Position.decode(stored) if stored else None
+            peer = _PeerOffset.decode(stored) if stored else None
+            offset = None if peer is None else peer.position
             is_overruled = (0 if offset is None else offset.anchor.time_ns) < head.overrules_until_ns
             if _digest(stored) != head.peer_digest and not is_overruled:
                 self._inputs.move_to(offset, exact=True)
+                self._remove_letters(self.dead.find(() if peer is None else peer.redriven))
             head.peer_digest = _digest(stored)
         head.overrules_until_ns = 0
         # Before the peer gets another offset.
@@ -201,9 +224,11 @@ class SinkRunner(HandlerRunner):
 
     async def _write(self, events: Sequence[Event[Any]]) -> None:
         state = self._state
-        if state.has_unsaved_letters:
+        if state.has_unsaved_letters or self._has_redriven:
             await state.commit()
-        offset = self._offset_after_call()
+        redriven = [waiting.ticket.id for waiting in self._calls.taken if isinstance(waiting.ticket, Letter)]
+        self._has_redriven = bool(redriven)
+        offset = self._offset_after_call(redriven)
         while True:
             try:
                 await self._connection.write(events, offset)
@@ -227,7 +252,7 @@ class SinkRunner(HandlerRunner):
         await asyncio.Future()
         raise AssertionError
 
-    def _offset_after_call(self) -> bytes:
+    def _offset_after_call(self, redriven: list[str]) -> bytes:
         """Return the offset as it is when the events of the running call are finished."""
         taken = [
             (waiting.ticket.pending, waiting.event.seq)
@@ -236,7 +261,7 @@ class SinkRunner(HandlerRunner):
         ]
         for pending, seq in taken:
             pending.remove(seq)
-        encoded = self.position().encode()
+        encoded = msgspec.msgpack.encode(_PeerOffset(self.position(), redriven))
         for pending, seq in taken:
             pending.add(seq)
         return encoded
