@@ -1,6 +1,6 @@
 """The app of a gateway: it publishes what its sensor weighs.
 
-The first one also has the device with the setpoint, and a pipeline over the readings of all gateways, including its own.
+The first one also has the device with the setpoint, and a pipeline and a sink for the readings of all gateways, including its own.
 """
 
 from __future__ import annotations
@@ -10,17 +10,16 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from meshfold.consensus import Fence
-from meshfold.core import Route
+from meshfold.core import Retry, Route
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Bridge, Node
 
-from testing.tests.life.model.history import PIPELINE, Reading, Written
+from testing.tests.life.database import Database
+from testing.tests.life.model.history import ARCHIVE, FIRST_GATEWAY, PIPELINE, RETRIES, Reading, Written
 from testing.tests.life.records import READINGS, SETPOINT, Setpoint, Totals, add_up, reading_of, results_of
 from testing.tests.life.world import CONTROL, KILNS, POLL_S, World
 
-DEVICE_AT: Final = "gw-1"
-PIPELINE_AT: Final = "gw-1"
 #: Seconds between two readings.
 TICK_S: Final = 2.0
 KEEP_BYTES: Final = 16 << 20
@@ -47,12 +46,18 @@ class Gateway:
                 keep=self._release.keep, keep_bytes=KEEP_BYTES, keep_events=self._release.keep_events
             )
         )
-        if self._name == DEVICE_AT and CONTROL in self._world.layout.parts:
+        parts = self._world.layout.parts if self._name == FIRST_GATEWAY else ()
+        readings = self._durable(self._route)
+        if CONTROL in parts:
             self._node.graph.writes.bind(SETPOINT).device(self._apply)
             self._node.share(SETPOINT.request, fence=Fence(self._folder / "fence", election=CONTROL))
-        if self._name == PIPELINE_AT and PIPELINE in self._world.layout.parts:
-            totals = self._node.pipe(self._durable(self._route)).scan(add_up, Totals({}), with_result=True)
-            totals.into(self._durable(results_of(PIPELINE)), name="totals")
+        if PIPELINE in parts:
+            totals = self._node.pipe(readings).scan(add_up, Totals({}), with_result=True)
+            totals.map(self._world.checking(PIPELINE)).into(
+                self._durable(results_of(PIPELINE)), name=PIPELINE
+            )
+        if ARCHIVE in parts:
+            self._node.sink(ARCHIVE, Database(self._world, ARCHIVE), of=readings, retry=Retry(RETRIES))
         await first_of(
             stop.wait(), self._weigh(), self._confirm(bridge, "queued"), self._confirm(bridge, "durable")
         )

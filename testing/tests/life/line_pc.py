@@ -34,7 +34,7 @@ def gateway_file(revision: int = 1) -> str:
     """Return the text of the file. Its revisions differ in a formula."""
     return f"""
 format = "meshfold-network/1"
-name = "line"
+name = "{FILE}"
 connections = [
   {{ source = "weights", sink = "add.weight" }},
   {{ source = "add.total", sink = "label.in" }},

@@ -8,16 +8,19 @@ from random import Random
 from typing import Final
 
 from testing.tests.life.actions.table import Action
-from testing.tests.life.model.history import FILE, PIPELINE, QUEUE, SITE, SUMMARIES, TABLE, TOTALS
-from testing.tests.life.world import CONTROL, Layout
+from testing.tests.life.model.history import AT_GATEWAY, FILE, SITE, TABLE
+from testing.tests.life.world import AT_WORKERS, MOVABLE, Layout, Release
 
-#: The shares of lives with the whole plant, with three voters beyond those, and with a second site. The others get what their
+#: The shares of lives with a large plant, with three voters beyond those, and with a second site. The others get what their
 #: actions need and one or two more parts, so they take half the time, and their faults meet these parts more often.
-WHOLE: Final = 0.2
+LARGE: Final = 0.2
 WITH_VOTERS: Final = 0.15
 WITH_SITE: Final = 0.1
-_WORKS: Final = (SUMMARIES, TOTALS, QUEUE, CONTROL)
-_OTHERS: Final = (TABLE, PIPELINE, FILE)
+#: The parts of a large plant, besides those that its actions need.
+LARGE_PARTS: Final = 6
+#: How often a consumer that may have `failover` has none at first.
+ON_DISK: Final = 0.35
+_PARTS: Final = (TABLE, FILE, *AT_GATEWAY, *AT_WORKERS)
 
 
 @dataclass(frozen=True)
@@ -30,7 +33,9 @@ class Plan:
 
     def __str__(self) -> str:
         rounds = ", then ".join(" + ".join(action.name for action in actions) for actions in self.rounds)
-        return f"{rounds} [{self.layout.voters} voting; {', '.join(self.layout.parts)}]"
+        on_disk = self.layout.release.on_disk
+        parts = ", ".join(part + " on disk" * (part in on_disk) for part in self.layout.parts)
+        return f"{rounds} [{self.layout.voters} voting; {parts}]"
 
 
 def plan_of(seed: int, actions: Sequence[Action], layout: Layout | None = None) -> Plan:
@@ -62,12 +67,15 @@ def _draw(dice: Random, actions: Sequence[Action]) -> Action:
 
 def _draw_layout(seed: int, actions: Sequence[Action]) -> Layout:
     dice = Random(f"layout {seed}")
-    is_whole = dice.random() < WHOLE
+    is_large = dice.random() < LARGE
     parts = [part for action in actions for part in action.needs]
-    parts += (
-        (*_OTHERS, *_WORKS) if is_whole else (dice.choice(_WORKS), dice.choice((TABLE, *_OTHERS, *_WORKS)))
-    )
+    parts += [dice.choice(action.needs_one_of) for action in actions if action.needs_one_of]
+    parts += dice.sample(_PARTS, LARGE_PARTS) if is_large else (dice.choice(AT_WORKERS), dice.choice(_PARTS))
     if dice.random() < WITH_SITE:
         parts.append(SITE)
-    has_voters = is_whole or dice.random() < WITH_VOTERS or any(action.needs_voters for action in actions)
-    return Layout(tuple(sorted(set(parts))), voters=3 if has_voters else 1)
+    has_voters = is_large or dice.random() < WITH_VOTERS or any(action.needs_voters for action in actions)
+    release = Release(
+        on_disk=frozenset(part for part in MOVABLE if dice.random() < ON_DISK),
+        actor_runs="inline" if dice.random() < 0.5 else "thread",
+    )
+    return Layout(tuple(sorted(set(parts))), voters=3 if has_voters else 1, release=release)

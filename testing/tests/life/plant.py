@@ -18,17 +18,19 @@ from typing import Any, Final
 from meshfold.mesh import Node
 from meshfold.testing import CommandFailed, SimulatedMesh
 
+from testing.tests.life.consumer_commands import ConsumerCommands
 from testing.tests.life.gateway import Gateway
 from testing.tests.life.line_pc import LINE_PC, gateway_file, line_pc
 from testing.tests.life.model.delivery import not_stored
 from testing.tests.life.model.history import (
+    AT_GATEWAY,
     EVERYONE,
     FILE,
+    FIRST_GATEWAY,
     QUEUE,
     SITE,
-    SUMMARIES,
-    TOTALS,
-    DeadLetter,
+    TABLE,
+    ConsumerAction,
     Period,
     Right,
     RightChanged,
@@ -81,6 +83,10 @@ class Plant:
         self.release = layout.release
         self.other_site: SimulatedMesh | None = None
         self.gateway_file = mesh.root_key.with_name("line.toml")
+        self.consumers = ConsumerCommands(mesh, self.world)
+        #: the consumers that may have dead letters, with what the operator does about them after the round
+        self.failing: dict[str, ConsumerAction] = {}
+        self._chosen: set[str] = set()
         self._barred_writers: set[str] = set()
         self._applying = asyncio.Lock()
         self._switched_on: dict[str, None] = dict.fromkeys(self.voters)
@@ -91,6 +97,19 @@ class Plant:
     def apps(self) -> list[str]:
         """The nodes with the plant's software."""
         return [*self.gateways, *self.workers, OFFICE, *[LINE_PC] * (FILE in self.history.consumers)]
+
+    def nodes_of(self, consumer: str) -> list[str]:
+        """Return the nodes that may run a consumer."""
+        return [OFFICE] if consumer == TABLE else [FIRST_GATEWAY] if consumer in AT_GATEWAY else self.workers
+
+    def choose(self, dice: random.Random, consumers: Sequence[str]) -> str | None:
+        """Return one of these consumers that the plant has, unless other actions have chosen them all."""
+        free = [name for name in consumers if name in self.history.consumers and name not in self._chosen]
+        if not free:
+            return None
+        self._chosen.add(consumer := dice.choice(free))
+        self.mesh.note(f"{consumer} is chosen")
+        return consumer
 
     # Building
 
@@ -202,6 +221,7 @@ class Plant:
         halts: tuple[str, ...] = (),
         leaves: tuple[str, ...] = (),
         may_end: tuple[str, ...] = (),
+        only: str | None = None,
     ) -> Iterator[None]:
         """Declare that the plant is disturbed while a block runs. See `Trouble` for the parameters."""
         trouble = Trouble(
@@ -212,6 +232,7 @@ class Plant:
             halts=halts,
             leaves=leaves,
             may_end=may_end,
+            only=only,
         )
         self.history.troubles.append(trouble)
         try:
@@ -277,28 +298,16 @@ class Plant:
         self.mesh.note(f"status: {' | '.join(seen.problems) or 'clean'}")
         return not seen.problems
 
-    async def look_at_dead_letters(self) -> None:
-        if QUEUE not in self.history.consumers:
+    async def resolve_dead_letters(self) -> None:
+        """Compare what the commands say about the dead letters of this round. Then redrive or discard them."""
+        if not self.failing:
             return
-        shown = await self.mesh.command(f"consumer show {QUEUE} --json", check=False)
-        for letter in shown.json["consumers"][0]["dead_letters"] if shown.code == 0 else ():
-            number = self.world.numbers[letter["event"]]
-            self.history.dead_letters.append(DeadLetter(self.mesh.elapsed_s, QUEUE, number, letter["reason"]))
-
-    async def discard_dead_letters(self) -> None:
-        """Note the dead letters of the singleton and the partitions, and remove those of all work."""
-        for work in (SUMMARIES, TOTALS):
-            if work not in self.history.consumers:
-                continue
-            shown = await self.mesh.command(f"consumer show {work} --json")
-            for letter in (letter for task in shown.json["consumers"] for letter in task["dead_letters"]):
-                number = self.world.numbers[letter["event"]]
-                self.history.dead_letters.append(
-                    DeadLetter(self.mesh.elapsed_s, work, number, letter["reason"])
-                )
-            await self.mesh.command(f"consumer discard {work} --yes")
-        if QUEUE in self.history.consumers:
-            await self.mesh.command(f"consumer discard {QUEUE} --yes")
+        await self.catch_up()
+        await self.consumers.audit(is_idle=False)
+        while self.failing:
+            consumer, action = self.failing.popitem()
+            with self.trouble(f"{action} of dead letters", only=consumer):
+                await self.consumers.run(action, consumer)
 
     async def look_at_store(self) -> None:
         """Note which readings a new reader gets. The gateways have as long to refill the store as any part has to catch up."""
@@ -326,8 +335,9 @@ class Plant:
             if self.mesh.elapsed_s > max(begun, self.history.calm_since) + CATCH_UP_S + 5:
                 raise Stuck(f"behind: {', '.join(parts)}")
             looks += 1
-            if QUEUE in parts and looks % 10 == 0:
-                await self.look_at_dead_letters()
+            for part in parts:
+                if (part in self.failing and looks % 3 == 2) or (part == QUEUE and looks % 10 == 0):
+                    await self.consumers.look_at_dead_letters(part)
             await self.mesh.advance(LOOK_S)
 
     async def recover(self) -> None:

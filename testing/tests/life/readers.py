@@ -15,6 +15,7 @@ from testing.tests.life import records
 from testing.tests.life.gateway import KEEP_BYTES
 from testing.tests.life.model.history import (
     ALARMS,
+    BALANCE,
     PIPELINE,
     QUEUE,
     SITE,
@@ -32,7 +33,7 @@ from testing.tests.life.world import POLL_S, World
 async def office(world: World, node: Node, stop: asyncio.Event) -> None:
     parts = world.layout.parts
     loops = []
-    for consumer in (SUMMARIES, ALARMS, TOTALS, QUEUE, PIPELINE):
+    for consumer in (SUMMARIES, ALARMS, TOTALS, QUEUE, PIPELINE, BALANCE):
         if consumer in parts:
             _record_results(world, node, consumer)
     if TABLE in parts:
@@ -60,7 +61,7 @@ async def visitor(world: World, node: Node, stop: asyncio.Event) -> None:
 
 
 def _record_results(world: World, node: Node, consumer: str) -> None:
-    @node.on(results_of(consumer), name=consumer)
+    @node.on(results_of(consumer), name=f"results/{consumer}")
     async def record(event: Event[Any]) -> None:
         _note_result(world, consumer, event)
 
@@ -91,7 +92,7 @@ async def _write_rows(world: World, node: Node, consumer: str, site: str | None)
         reading = event.value
         world.history.reads.append(Read(world.now(), node.name, reading.number))
         await world.call_service(consumer, reading)
-        world.history.handled.append(Handled(world.now(), consumer, reading.number, reading.grams))
+        world.add_row(consumer, reading)
 
     readings = READINGS[world.releases[node.name].schema]
     handler = node.on(readings if site is None else readings.at_site(site), name=consumer)(insert)

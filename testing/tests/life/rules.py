@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 
-from testing.tests.life.gateway import PIPELINE_AT
-from testing.tests.life.model.history import PIPELINE, QUEUE, SUMMARIES, TOTALS
+from testing.tests.life.model.history import FIRST_GATEWAY, PIPELINE
 from testing.tests.life.records import LINE
-from testing.tests.life.world import CONTROL
+from testing.tests.life.world import AT_WORKERS, CONTROL
 
 
 def plant_rules(writers: Iterable[str] = ("worker-*",)) -> str:
@@ -28,7 +27,7 @@ publishes = ["{LINE}/results/{PIPELINE}"]
 [roles.worker]
 reads = ["*/kiln/reading", "{LINE}/kiln/limit"]
 publishes = ["{LINE}/results/*"]
-runs = ["{SUMMARIES}", "{TOTALS}", "{QUEUE}"]
+runs = {json.dumps([part for part in AT_WORKERS if part != CONTROL])}
 leads = ["{CONTROL}"]
 
 [roles.writer]
@@ -43,7 +42,7 @@ reads = ["*/kiln/reading"]
 
 [nodes]
 gateway = ["gw-*", "script-*"]
-pipeline = ["{PIPELINE_AT}"]
+pipeline = ["{FIRST_GATEWAY}"]
 worker = ["worker-*"]
 writer = {json.dumps(list(writers))}
 office = ["office"]

@@ -90,6 +90,7 @@ async def _play(plan: Plan, plant: Plant) -> None:
             _act(plant, action, Random(f"{plan.seed} {number} {action.name}"), len(actions) > 1)
             for action in actions
         )
+        await plant.resolve_dead_letters()
         await plant.recover()
     for sensor in plant.history.sensors.values():
         sensor.end = min(sensor.end, plant.mesh.elapsed_s)
@@ -102,6 +103,7 @@ async def _play(plan: Plan, plant: Plant) -> None:
         if repetition >= REPETITIONS and not growing(plant.history.sizes["quiet seconds"]):
             break
     await plant.recover()
+    await plant.consumers.audit(is_idle=True)
 
 
 async def _act(plant: Plant, action: Action, dice: Random, overlaps: bool) -> None:

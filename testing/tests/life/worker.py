@@ -1,4 +1,4 @@
-"""The app of a worker: a singleton with windows and a join, partitions, a queue, and the controller of the setpoint."""
+"""The app of a worker: pipelines, handlers, a sink, a queue, and the controller of the setpoint."""
 
 from __future__ import annotations
 
@@ -7,17 +7,31 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
+import meshfold as mf
 from meshfold.consensus import Lease
 from meshfold.core import Graph, Retry, key
+from meshfold.core.actors import Var
 from meshfold.core.concurrency.tasks import first_of
-from meshfold.core.errors import MeshfoldError
+from meshfold.core.errors import MeshfoldError, Rejected
 from meshfold.mesh import Consumer, Node, WorkQueue
 
-from testing.tests.life.model.history import ALARMS, QUEUE, SUMMARIES, TOTALS, Failed, Led
+from testing.tests.life.database import Database
+from testing.tests.life.model.history import (
+    ALARMS,
+    BALANCE,
+    BILLING,
+    QUEUE,
+    RETRIES,
+    STOCK,
+    SUMMARIES,
+    TOTALS,
+    WAREHOUSE,
+    Led,
+)
 from testing.tests.life.records import (
     COUNTS,
     LIMITS,
@@ -33,10 +47,11 @@ from testing.tests.life.records import (
     add_up,
     results_of,
 )
-from testing.tests.life.world import CONTROL, OWN_ERROR, POLL_S, World
+from testing.tests.life.world import CONTROL, POLL_S, World
 
 _log = logging.getLogger("plant")
 
+FIRST_WORKER: Final = "worker-1"
 LEASE_S: Final = 5.0
 JOB_LEASE_S: Final = 8.0
 JOB_RETRIES: Final = 4
@@ -52,6 +67,26 @@ def _with_limit(result: Result, limit: Limit | None) -> Result:
     return replace(result, limit=0 if limit is None else limit.grams)
 
 
+class Balance(mf.Actor):
+    """Keeps a total for each kiln. It has changed its state by the time it fails."""
+
+    reading = mf.In[Any](Var("T"))
+    result = mf.Out(results_of(BALANCE).schema)
+
+    @dataclass
+    class State:
+        grams: dict[str, int] = field(default_factory=dict[str, int])
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+
+    def run(self, tick: mf.Tick[State]) -> None:
+        reading = tick[self.reading]
+        grams = tick.state.grams[reading.kiln] = tick.state.grams.get(reading.kiln, 0) + reading.grams
+        self._world.check(BALANCE, reading.number, reading)
+        tick.done(result=Result(reading.number, grams))
+
+
 class Worker:
     def __init__(self, world: World, node: Node) -> None:
         self._world = world
@@ -63,21 +98,11 @@ class Worker:
     async def run(self, stop: asyncio.Event) -> None:
         node = self._node
         parts = self._world.layout.parts
-        options: dict[str, Any] = {"lease": LEASE_S}
         loops: list[Callable[[], Awaitable[None]]] = [self._note_losses]
-        if SUMMARIES in parts:
-            self._works.append(
-                node.pipeline(SUMMARIES, failover=True, state_bytes=STATE_BYTES, **options)(self._summaries)
-            )
-        if TOTALS in parts:
-            declare = node.pipeline(
-                TOTALS,
-                by={self._readings: self._key},
-                partitions=PARTITIONS,
-                state_bytes=STATE_BYTES,
-                **options,
-            )
-            self._works.append(declare(self._totals))
+        for part in parts:
+            failover = part not in self._release.on_disk
+            if (failover or node.name == FIRST_WORKER) and (consumer := self._declare(part, failover)):
+                self._works.append(consumer)
         if QUEUE in parts:
             queue = node.queue(
                 QUEUE,
@@ -86,13 +111,45 @@ class Worker:
                 ordering_policy="unordered",
                 job_lease=JOB_LEASE_S,
                 results=results_of(QUEUE),
-                **options,
+                lease=LEASE_S,
             )
             self._works.append(queue)
             loops.append(partial(self._do_jobs, queue))
         if CONTROL in parts:
             loops.append(self._control)
         await first_of(stop.wait(), *(loop() for loop in loops))
+
+    def _declare(self, part: str, failover: bool) -> Consumer | None:
+        node = self._node
+        readings = self._readings
+        options: dict[str, Any] = {"failover": failover, "lease": LEASE_S, "retry": Retry(RETRIES)}
+        insert = partial(self._insert, part)
+        if part == SUMMARIES:
+            return node.pipeline(part, state_bytes=STATE_BYTES, **options)(self._summaries)
+        if part == TOTALS:
+            options |= {"by": {readings: self._key}, "partitions": PARTITIONS, "state_bytes": STATE_BYTES}
+            return node.pipeline(part, **options)(self._totals)
+        if part == BALANCE:
+            return node.pipeline(part, **options)(self._balance)
+        if part == BILLING:
+            return node.on(readings, name=part, concurrency=3, **options)(insert)
+        if part == STOCK:
+            return node.on(readings, name=part, partitions=PARTITIONS, **options)(insert)
+        if part == WAREHOUSE:
+            return node.sink(part, Database(self._world, part), of=readings, **options)
+        return None
+
+    async def _insert(self, consumer: str, reading: Reading) -> None:
+        await self._world.call_service(consumer, reading)
+        self._world.add_row(consumer, reading)
+
+    def _balance(self, graph: Graph) -> None:
+        network = mf.Network(graph, BALANCE)
+        types = {"reading": self._readings.schema}
+        network.add("add", Balance(self._world), run=self._release.actor_runs, types=types)
+        network.start()
+        graph.connect(self._readings, network.route("add.reading"))
+        graph.connect(network.route("add.result"), results_of(BALANCE))
 
     def _summaries(self, graph: Graph) -> None:
         if self._world.install_s:
@@ -109,15 +166,15 @@ class Worker:
             counts.into(COUNTS, name="counts")
 
     def _check(self, reading: Reading) -> Reading:
-        world = self._world
-        if world.function_raises:
-            world.history.failed.append(Failed(world.now(), SUMMARIES, reading.number))
-            raise ConnectionError(OWN_ERROR)
+        if not self._world.services[SUMMARIES].is_in_window:
+            self._world.check(SUMMARIES, reading.number, reading)
         return reading
 
     def _summarise(self, window: tuple[Reading, ...]) -> Result:
         if self._world.function_s:
             time.sleep(self._world.function_s)
+        if self._world.services[SUMMARIES].is_in_window:
+            self._world.check(SUMMARIES, window[-1].number)
         release = self._release
         weights = [reading.grams for reading in window]
         grams = sum(weights) if release.revision == 1 else max(weights)
@@ -131,6 +188,7 @@ class Worker:
     def _totals(self, graph: Graph) -> None:
         initial = Totals({}) if self._release.revision == 1 else NotedTotals({})
         totals = graph.pipe(self._readings).scan(add_up, initial, with_result=True)
+        totals = totals.map(self._world.checking(TOTALS))
         if not self._release.totals_join:
             totals.into(results_of(TOTALS), name="totals")
             return
@@ -142,7 +200,7 @@ class Worker:
     async def _do_jobs(self, queue: WorkQueue[Reading]) -> None:
         async with queue.consumer(prefetch=self._release.prefetch) as consumer:
             async for job in consumer:
-                with contextlib.suppress(ConnectionError), job:
+                with contextlib.suppress(ConnectionError, Rejected), job:
                     await self._world.call_service(QUEUE, job.value)
                     job.ack(Result(job.value.number, job.value.grams))
 

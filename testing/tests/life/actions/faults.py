@@ -5,6 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import Literal
 
+from meshfold.testing.machine.scheduler import START_NS
+
 from testing.tests.life.actions.durations import a_moment, a_while, until_it_shows
 from testing.tests.life.model.violation import RECORD_S
 from testing.tests.life.plant import BROKER, Plant
@@ -49,11 +51,14 @@ async def delay(plant: Plant, dice: Random) -> None:
 
 
 async def bandwidth(plant: Plant, dice: Random) -> None:
-    with (
-        plant.trouble("bandwidth"),
-        plant.mesh.bandwidth(_any_node(plant, dice), dice.choice((2000, 20_000))),
-    ):
-        await a_while(plant, dice)
+    mesh = plant.mesh
+    name = _any_node(plant, dice)
+    with plant.trouble("bandwidth"):
+        with mesh.bandwidth(name, dice.choice((2000, 20_000))):
+            await a_while(plant, dice)
+        # What is in the queue of the line still arrives slowly, and holds up all that follows.
+        busy_until_ns = max(mesh._program(name).machine.busy_until_ns.values(), default=0)
+        await mesh.advance(max(0.0, (busy_until_ns - START_NS) / 1e9 - mesh.elapsed_s))
 
 
 async def kill(plant: Plant, dice: Random) -> None:

@@ -31,11 +31,13 @@ async def burst(plant: Plant, dice: Random, count: int, photo_bytes: int = 0) ->
 
 async def _database_is_down(plant: Plant, dice: Random) -> None:
     database = plant.world.services[TABLE]
-    failures = len(plant.history.failed)
-    with plant.trouble("database down"):
+    failures = database.failures.total()
+    with plant.trouble("database down", only=TABLE):
         database.down = True
         await plant.mesh.advance(2 * TICK_S)
-        with plant.trouble("handler raises", shows=OFFICE if len(plant.history.failed) > failures else None):
+        with plant.trouble(
+            "handler raises", shows=OFFICE if database.failures.total() > failures else None, only=TABLE
+        ):
             await a_while(plant, dice)
         database.down = False
 
@@ -86,14 +88,14 @@ async def function_is_slow(plant: Plant, dice: Random) -> None:
 async def dead_letters_fill_up(plant: Plant, dice: Random) -> None:
     """The singleton's function raises for more readings than its dead-letter store holds. The operator fixes it, and redrives them."""
     with plant.trouble("function raises"):
-        plant.world.function_raises = True
+        plant.world.services[SUMMARIES].down = True
         await burst(plant, dice, dice.randint(20, 30), photo_bytes=STATE_BYTES // 50)
         if dice.random() < 0.5:
             await plant.restart(*plant.workers, kill=dice.random() < 0.5)
         with plant.trouble("dead-letter store is full", shows=SUMMARIES):
             await until_it_shows(plant)
-        plant.world.function_raises = False
-        await plant.mesh.command(f"consumer redrive {SUMMARIES}")
+        plant.world.services[SUMMARIES].down = False
+        await plant.consumers.run("redrive", SUMMARIES)
 
 
 async def work_is_slow_to_start(plant: Plant, dice: Random) -> None:
@@ -110,10 +112,8 @@ async def jobs_fail(plant: Plant, dice: Random) -> None:
         service.down = True
         await a_moment(plant, dice)
         service.down = False
-        await plant.look_at_dead_letters()
-        await plant.mesh.command(f"consumer redrive {QUEUE}")
-        # From now on they have to be handled.
-        plant.history.dead_letters.clear()
+        await plant.consumers.look_at_dead_letters(QUEUE)
+        await plant.consumers.run("redrive", QUEUE)
 
 
 async def jobs_fail_unnoticed(plant: Plant, dice: Random) -> None:
@@ -122,7 +122,7 @@ async def jobs_fail_unnoticed(plant: Plant, dice: Random) -> None:
         service.down = True
         await until_it_shows(plant)
         service.down = False
-        await plant.mesh.command(f"consumer redrive {QUEUE}")
+        await plant.consumers.run("redrive", QUEUE)
 
 
 async def job_waits_for_its_backoff(plant: Plant, dice: Random) -> None:
@@ -138,7 +138,7 @@ async def long_job(plant: Plant, dice: Random) -> None:
         service.delay_s = JOB_LEASE_S + 1
         await plant.mesh.advance((JOB_RETRIES + 3) * service.delay_s)
         service.delay_s = 0.0
-    await plant.look_at_dead_letters()
+    await plant.consumers.look_at_dead_letters(QUEUE)
 
 
 async def slow_jobs_are_prefetched(plant: Plant, dice: Random) -> None:
@@ -148,7 +148,7 @@ async def slow_jobs_are_prefetched(plant: Plant, dice: Random) -> None:
         await burst(plant, dice, 60)
         await plant.mesh.advance((JOB_RETRIES + 3) * JOB_LEASE_S)
         service.delay_s = 0.0
-    await plant.look_at_dead_letters()
+    await plant.consumers.look_at_dead_letters(QUEUE)
 
 
 async def worker_restarts_with_prefetched_jobs(plant: Plant, dice: Random) -> None:
@@ -160,7 +160,7 @@ async def worker_restarts_with_prefetched_jobs(plant: Plant, dice: Random) -> No
             await plant.restart(*plant.workers)
             await plant.mesh.advance(3)
         service.delay_s = 0.0
-    await plant.look_at_dead_letters()
+    await plant.consumers.look_at_dead_letters(QUEUE)
 
 
 async def backlog(plant: Plant, dice: Random) -> None:
@@ -190,17 +190,17 @@ async def event_too_large_for_a_job(plant: Plant, dice: Random) -> None:
     with plant.trouble("large event", shows=QUEUE):
         await burst(plant, dice, 1, photo_bytes=300_000)
         await until_it_shows(plant)
-        await plant.look_at_dead_letters()
-        await plant.mesh.command(f"consumer discard {QUEUE} --yes")
+        await plant.consumers.look_at_dead_letters(QUEUE)
+        await plant.consumers.run("discard", QUEUE)
 
 
 async def event_too_large_for_a_state(plant: Plant, dice: Random) -> None:
-    """It becomes a dead letter of the singleton and of the queue, which the operator removes."""
+    """It becomes a dead letter of the singleton, which the operator removes."""
     with plant.trouble("large event", shows=SUMMARIES):
         await burst(plant, dice, 1, photo_bytes=1_500_000)
         await until_it_shows(plant)
-        await plant.look_at_dead_letters()
-        await plant.discard_dead_letters()
+        await plant.consumers.look_at_dead_letters(SUMMARIES)
+        await plant.consumers.run("discard", SUMMARIES)
 
 
 async def _run_script(plant: Plant, foreign: bool, keep: str) -> None:

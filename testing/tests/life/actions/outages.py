@@ -6,8 +6,9 @@ from random import Random
 from typing import Final
 
 from testing.tests.life.actions.durations import a_moment
-from testing.tests.life.gateway import PIPELINE_AT, TICK_S
+from testing.tests.life.gateway import TICK_S
 from testing.tests.life.line_pc import LINE_PC
+from testing.tests.life.model.history import FIRST_GATEWAY
 from testing.tests.life.plant import BROKER, Plant
 
 #: Seconds that a server loses if it syncs less often than the voters save a checkpoint.
@@ -22,9 +23,9 @@ async def _restart_offline(plant: Plant, dice: Random, name: str) -> None:
         await a_moment(plant, dice)
 
 
-async def pipeline_restarts_offline(plant: Plant, dice: Random) -> None:
-    """Its node goes on publishing readings, which reach the pipeline before they reach the store."""
-    await _restart_offline(plant, dice, PIPELINE_AT)
+async def gateway_restarts_offline(plant: Plant, dice: Random) -> None:
+    """It goes on publishing readings, which reach its pipeline and its sink before they reach the store."""
+    await _restart_offline(plant, dice, FIRST_GATEWAY)
 
 
 async def line_pc_restarts_offline(plant: Plant, dice: Random) -> None:

@@ -7,10 +7,29 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
-from testing.tests.life.actions import faults, handlers, members, outages, slow_connection, versions, years
-from testing.tests.life.model.history import ALARMS, FILE, PIPELINE, QUEUE, SITE, SUMMARIES, TABLE, TOTALS
+from testing.tests.life.actions import (
+    consumers,
+    faults,
+    handlers,
+    members,
+    outages,
+    slow_connection,
+    versions,
+    years,
+)
+from testing.tests.life.model.history import (
+    ALARMS,
+    AT_GATEWAY,
+    FILE,
+    QUEUE,
+    SINKS,
+    SITE,
+    SUMMARIES,
+    TABLE,
+    TOTALS,
+)
 from testing.tests.life.plant import Plant
-from testing.tests.life.world import CONTROL, Layout, Release, only
+from testing.tests.life.world import CONTROL, MOVABLE, Layout, Release, only
 
 
 @dataclass(frozen=True)
@@ -24,6 +43,7 @@ class Action:
     alone: bool = False
     #: the parts that the plant must have
     needs: tuple[str, ...] = ()
+    needs_one_of: tuple[str, ...] = ()
     needs_voters: bool = False
     #: a plant of its own, if it needs other settings or too much time for the whole one. Nothing else happens in such a life
     layout: Layout | None = None
@@ -59,9 +79,16 @@ _TABLE: Final = (
     Action(faults.wipe_broker),
     Action(faults.boot_without_network, 0.3, alone=True),
     Action(faults.start_without_broker, 0.3, alone=True),
-    Action(outages.pipeline_restarts_offline, 3, needs=(PIPELINE,)),
+    Action(outages.gateway_restarts_offline, 3, needs_one_of=AT_GATEWAY),
     Action(outages.line_pc_restarts_offline, needs=(FILE,)),
     Action(outages.power_cut, 5),
+    # Consumers of any kind
+    Action(consumers.consumer_raises, 14, needs_one_of=consumers.FAILING),
+    Action(consumers.window_function_raises, 2, needs=(SUMMARIES,)),
+    Action(consumers.sink_loses_its_peer, 2, needs_one_of=SINKS),
+    Action(consumers.consumer_is_rewound, 5, needs_one_of=consumers.REWINDABLE),
+    Action(consumers.consumer_is_added, 2),
+    Action(consumers.failover_is_added_or_removed, 8, needs_one_of=MOVABLE),
     # Handlers, backlogs and bad events
     Action(handlers.handler_raises, needs=(TABLE,)),
     Action(handlers.handler_raises_until_restart, needs=(TABLE,)),

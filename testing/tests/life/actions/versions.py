@@ -111,14 +111,17 @@ async def new_field_at_a_producer_first(plant: Plant, dice: Random) -> None:
     name = dice.choice(plant.gateways)
     with plant.trouble("newer producer"):
         await plant.deploy(name, schema="noted")
+        first = len(plant.history.readings) + 1
         await plant.mesh.advance(2 * TICK_S)
         await plant.deploy(name, schema=plant.release.schema)
+        for number in range(first, len(plant.history.readings) + 1):
+            plant.history.readings[number].usable = False
         await plant.restart(OFFICE)
         # The office puts the newer events aside, and goes on.
         await plant.mesh.until(lambda: plant.history.counted(TABLE, "dead_letter"))
         await plant.deploy(OFFICE, schema="noted")
         await plant.mesh.advance(TICK_S)
-        await plant.mesh.command(f"consumer redrive {TABLE}")
+        await plant.consumers.run("redrive", TABLE)
         await plant.mesh.advance(2 * TICK_S)
         await plant.deploy(OFFICE, schema=plant.release.schema)
 

@@ -6,8 +6,18 @@ import math
 from collections.abc import Iterator
 from itertools import pairwise
 
-from testing.tests.life.model.history import ALARMS, EVERYONE, QUEUE, SUMMARIES, History, Period
-from testing.tests.life.model.violation import CATCH_UP_S, RECORD_S, Violation
+from testing.tests.life.model.history import (
+    ALARMS,
+    ARCHIVE,
+    EVERYONE,
+    FIRST_GATEWAY,
+    QUEUE,
+    SUMMARIES,
+    DeadLetter,
+    History,
+    Period,
+)
+from testing.tests.life.model.violation import CATCH_UP_S, OWN_EVENT_S, RECORD_S, Violation
 
 
 def check_delivery(history: History) -> Iterator[Violation]:
@@ -15,6 +25,8 @@ def check_delivery(history: History) -> Iterator[Violation]:
         yield from _check_missing(history, consumer)
         yield from _check_delays(history, consumer)
     yield from _check_dead_letters(history)
+    if ARCHIVE in history.consumers:
+        yield from _check_own_events(history)
     if missing := not_stored(history):
         yield Violation(
             "not stored", "store", f"{len(missing)} confirmed readings, from {missing[0]} to {missing[-1]}"
@@ -26,12 +38,16 @@ def check_delivery(history: History) -> Iterator[Violation]:
 def owed(history: History, consumer: str) -> dict[int, float]:
     """Return the readings that a consumer has to handle, with the time at which each was confirmed."""
     confirmed: dict[int, float] = {}
+    begun_at = _begun_at(history, consumer)
     for number, reading in history.readings.items():
         lost_at = history.outbox_lost_at.get(reading.gateway)
+        if begun_at and lost_at is not None and history.store_damaged_at:
+            # Nobody can store it again.
+            continue
         only_the_broker_counts = lost_at is not None and reading.at <= lost_at
         confirmed_at = reading.durable_at if only_the_broker_counts else reading.queued_at
         if confirmed_at is not None and reading.at < history.retired_at.get(reading.gateway, math.inf):
-            confirmed[number] = confirmed_at
+            confirmed[number] = max(confirmed_at, begun_at)
     if consumer != ALARMS:
         return confirmed
     # Only some versions of the program have this output.
@@ -39,10 +55,23 @@ def owed(history: History, consumer: str) -> dict[int, float]:
     return {number: at for number, at in confirmed.items() if number in alarming}
 
 
+def _begun_at(history: History, consumer: str) -> float:
+    """Return when a consumer last had to begin at the first reading."""
+    commands = history.commands_for(consumer, "add", "rewind")
+    return max((command.at for command in commands if command.is_confirmed), default=0.0)
+
+
+def _is_redriven(history: History, letter: DeadLetter) -> bool:
+    commands = history.commands_for(letter.consumer, "redrive", "discard")
+    return next((command.action for command in commands if command.at >= letter.at), None) == "redrive"
+
+
 def unexplained(history: History, consumer: str) -> dict[int, float]:
     """Return those of the owed readings that are not handled, not dead letters, and not rightly counted as lost."""
-    done = {row.reading for row in history.handled if row.consumer == consumer}
-    done |= {letter.reading for letter in history.dead_letters if letter.consumer == consumer}
+    begun_at = _begun_at(history, consumer)
+    done = {row.reading for row in history.handled if row.consumer == consumer and row.at >= begun_at}
+    letters = [letter for letter in history.dead_letters if letter.consumer == consumer]
+    done |= {letter.reading for letter in letters if not _is_redriven(history, letter)}
     missing = {number: at for number, at in owed(history, consumer).items() if number not in done}
     expired = [number for number in missing if _may_have_expired(history, number)]
     for number in expired[: history.counted(consumer, "expired")]:
@@ -87,9 +116,10 @@ def _check_missing(history: History, consumer: str) -> Iterator[Violation]:
 
 def _check_delays(history: History, consumer: str) -> Iterator[Violation]:
     confirmed = owed(history, consumer)
+    redriven_at = max((command.at for command in history.commands_for(consumer, "redrive")), default=0.0)
     for failure in history.failed:
         if failure.consumer == consumer and failure.reading in confirmed:
-            confirmed[failure.reading] = failure.at
+            confirmed[failure.reading] = max(failure.at, redriven_at)
             if consumer == QUEUE:
                 # A job in its backoff holds up the later jobs of its key.
                 kiln = history.readings[failure.reading].kiln
@@ -106,9 +136,37 @@ def _check_delays(history: History, consumer: str) -> Iterator[Violation]:
 def _check_dead_letters(history: History) -> Iterator[Violation]:
     failed = {(failure.consumer, failure.reading) for failure in history.failed}
     for letter in history.dead_letters:
-        if (letter.consumer, letter.reading) not in failed and history.readings[letter.reading].usable:
+        if not history.readings[letter.reading].usable:
+            continue
+        if (letter.consumer, letter.reading) not in failed:
             detail = f"nothing raised for reading {letter.reading}; the reason is {letter.reason!r}"
             yield Violation("healthy dead letter", letter.consumer, detail)
+        elif not history.may_be_given_up(letter.consumer, letter.reading):
+            yield Violation("given up early", letter.consumer, f"reading {letter.reading} had retries left")
+
+
+def _check_own_events(history: History) -> Iterator[Violation]:
+    """A sink of its own node's events needs neither broker nor voter."""
+    written = {row.reading: row.at for row in reversed(history.handled) if row.consumer == ARCHIVE}
+    for number, at in owed(history, ARCHIVE).items():
+        due_at = at + OWN_EVENT_S
+        if history.readings[number].gateway != FIRST_GATEWAY or written.get(number, history.now) <= due_at:
+            continue
+        if not any(
+            (
+                trouble.only == ARCHIVE
+                and trouble.begin < due_at
+                and at < history.deadline(trouble.end, CATCH_UP_S)
+            )
+            or (
+                {FIRST_GATEWAY, EVERYONE} & set(trouble.halts)
+                and trouble.begin < due_at
+                and at <= trouble.end
+            )
+            for trouble in history.troubles
+        ):
+            yield Violation("own event waited", ARCHIVE, f"reading {number} was on the disk at {at:.0f} s")
+            return
 
 
 def _check_recording(history: History, gateway: str, sensor: Period) -> Iterator[Violation]:

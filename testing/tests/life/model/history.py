@@ -19,6 +19,20 @@ QUEUE: Final = "queue"
 SITE: Final = "site"
 PIPELINE: Final = "pipeline"
 FILE: Final = "file"
+BILLING: Final = "billing"
+STOCK: Final = "stock"
+ARCHIVE: Final = "archive"
+WAREHOUSE: Final = "warehouse"
+BALANCE: Final = "balance"
+
+#: They may get a reading again after a fault. All others have one row or result for each.
+HANDLERS: Final = (TABLE, SITE, BILLING, STOCK)
+SINKS: Final = (ARCHIVE, WAREHOUSE)
+#: They run on the first gateway, so they get its readings without the broker.
+AT_GATEWAY: Final = (PIPELINE, ARCHIVE)
+FIRST_GATEWAY: Final = "gw-1"
+#: How often a consumer retries a reading, unless it is the queue or retries for ever.
+RETRIES: Final = 3
 
 #: Stands for every node in `Trouble.halts`.
 EVERYONE: Final = "*"
@@ -72,13 +86,57 @@ class Failed(NamedTuple):
     at: float
     consumer: str
     reading: int
+    #: whether it has asked for no retry
+    is_rejected: bool = False
 
 
 class DeadLetter(NamedTuple):
+    """The operator has seen a dead letter."""
+
     at: float
     consumer: str
     reading: int
     reason: str
+    #: whether only the result of a window is missing, so that the reading is in the state
+    is_result: bool = False
+
+
+ConsumerAction = Literal["add", "redrive", "discard", "rewind"]
+
+
+@dataclass
+class Command:
+    """The operator has begun to do something to a consumer. If it is not confirmed, it may have happened or not."""
+
+    at: float
+    consumer: str
+    action: ConsumerAction
+    is_confirmed: bool = False
+
+
+class TaskSeen(NamedTuple):
+    """A row of `meshfold consumer ls`."""
+
+    consumer: str
+    running: bool
+    lag: int | None
+    dead: int
+    missed: int
+
+
+class Audit(NamedTuple):
+    """What the commands have said about the consumers, while nothing disturbed the plant."""
+
+    at: float
+    #: whether the sensors had stopped, and all readings were handled
+    is_idle: bool
+    tasks: tuple[TaskSeen, ...]
+    #: the dead letters of each consumer in `status`, and of some in `consumer show`
+    dead_in_status: dict[str, int]
+    dead_shown: dict[str, int]
+    #: the sums of `audit flow`
+    pending: int
+    unexplained: int
 
 
 class RightChanged(NamedTuple):
@@ -145,6 +203,8 @@ class Trouble(Period):
     leaves: tuple[str, ...] = ()
     #: the nodes that cannot go on or start meanwhile, and may end with an error
     may_end: tuple[str, ...] = ()
+    #: the consumer that it concerns, if it must not affect any other
+    only: str | None = None
 
 
 @dataclass(kw_only=True)
@@ -195,6 +255,7 @@ class History:
     troubles: list[Trouble] = field(default_factory=list)
     slow_connections: list[SlowConnection] = field(default_factory=list)
     rights: list[RightChanged] = field(default_factory=list)
+    commands: list[Command] = field(default_factory=list)
     withdrawals: list[RouteWithdrawn] = field(default_factory=list)
     #: when the broker lost its store, or the end of it
     store_damaged_at: list[float] = field(default_factory=list)
@@ -217,6 +278,7 @@ class History:
     leads: list[Led] = field(default_factory=list)
     writes: list[Written] = field(default_factory=list)
     statuses: list[StatusSeen] = field(default_factory=list)
+    audits: list[Audit] = field(default_factory=list)
     crashes: list[Crash] = field(default_factory=list)
     #: by what was repeated: the sizes of files, tables and lists after each repetition
     sizes: dict[str, list[dict[str, int]]] = field(default_factory=dict)
@@ -232,6 +294,17 @@ class History:
             if trouble.begin < begin + calm_s:
                 begin = max(begin, trouble.end)
         return begin + calm_s
+
+    def commands_for(self, consumer: str, *actions: ConsumerAction) -> list[Command]:
+        """Return those with some actions, the oldest first."""
+        return [one for one in self.commands if one.consumer == consumer and one.action in actions]
+
+    def may_be_given_up(self, consumer: str, reading: int) -> bool:
+        """Return whether a reading has failed so often, or in such a way, that it may become a dead letter."""
+        failures = [one for one in self.failed if (one.consumer, one.reading) == (consumer, reading)]
+        # A job also uses up an attempt when its lease expires.
+        retries = 0 if consumer == QUEUE else RETRIES
+        return len(failures) > retries or any(failure.is_rejected for failure in failures)
 
     def counted(self, consumer: str, reason: str) -> int:
         """Return how many losses a consumer has counted for a reason."""

@@ -1,7 +1,8 @@
-"""The model: judges a `History` by five properties. It imports nothing of Meshfold, and knows no action."""
+"""The model: judges a `History` by six properties. It imports nothing of Meshfold, and knows no action."""
 
 from __future__ import annotations
 
+from testing.tests.life.model.audits import check_audits
 from testing.tests.life.model.delivery import check_delivery
 from testing.tests.life.model.history import History
 from testing.tests.life.model.recovery import check_recovery
@@ -11,7 +12,15 @@ from testing.tests.life.model.status import check_status
 from testing.tests.life.model.throughput import check_throughput
 from testing.tests.life.model.violation import Violation
 
-CHECKS = (check_delivery, check_throughput, check_results, check_rights, check_status, check_recovery)
+CHECKS = (
+    check_delivery,
+    check_throughput,
+    check_results,
+    check_rights,
+    check_status,
+    check_recovery,
+    check_audits,
+)
 
 
 def judge(history: History) -> list[Violation]:

@@ -6,12 +6,27 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from testing.tests.life.model.history import FILE, PIPELINE, QUEUE, SUMMARIES, TOTALS, Handled, History
-from testing.tests.life.model.violation import Violation
+from testing.tests.life.model.history import (
+    AT_GATEWAY,
+    BALANCE,
+    FILE,
+    FIRST_GATEWAY,
+    HANDLERS,
+    PIPELINE,
+    QUEUE,
+    SINKS,
+    SUMMARIES,
+    TOTALS,
+    Handled,
+    History,
+)
+from testing.tests.life.model.violation import CATCH_UP_S, SAVE_S, Violation
 
 WINDOW: Final = 3
 #: The consumers whose result is the sum of all weights of a kiln so far.
-_SUMMING: Final = (TOTALS, PIPELINE, FILE)
+_SUMMING: Final = (TOTALS, PIPELINE, FILE, BALANCE)
+#: Stands for the result of a window that has failed.
+_SKIPPED: Final = -1
 
 
 def check_results(history: History) -> Iterator[Violation]:
@@ -23,13 +38,49 @@ def check_results(history: History) -> Iterator[Violation]:
         if history.store_damaged_at and history.counted(consumer, "lost_commits"):
             # Both copies of its state were lost, and it has said so.
             continue
-        rows = _as_computed(rows)
-        yield from _check_values(history, consumer, rows)
+        if consumer in HANDLERS:
+            yield from _check_repeats(history, consumer, rows)
+            rows = list(dict.fromkeys(row._replace(at=0.0) for row in rows))
+        elif consumer not in SINKS:
+            rows = _as_computed(rows)
         yield from _check_joins(history, consumer, rows)
-        if consumer in (SUMMARIES, QUEUE, *_SUMMING):
-            yield from _check_once(consumer, rows)
-        if consumer in (SUMMARIES, *_SUMMING) and not history.store_damaged_at:
-            yield from _check_order(history, consumer, rows)
+        for one_pass in _passes(history, consumer, rows):
+            yield from _check_once(consumer, one_pass)
+            yield from _check_pass(history, consumer, one_pass)
+
+
+def _passes(history: History, consumer: str, rows: list[Handled]) -> list[list[Handled]]:
+    """Split rows by their kilns, and where a rewind has made the consumer begin again."""
+    rewinds = len(history.commands_for(consumer, "rewind"))
+    by_kiln: dict[str, list[list[Handled]]] = defaultdict(lambda: [[]])
+    for row in rows:
+        reading = history.readings[row.reading]
+        passes = by_kiln[reading.kiln]
+        if len(passes) <= rewinds and passes[-1]:
+            is_first = consumer in _SUMMING and row.grams == reading.grams
+            if is_first or any(row.reading == earlier.reading for earlier in passes[-1]):
+                passes.append([])
+        passes[-1].append(row)
+    return [one_pass for passes in by_kiln.values() for one_pass in passes]
+
+
+def _check_pass(history: History, consumer: str, rows: list[Handled]) -> list[Violation]:
+    """A window keeps a reading whose result has failed. The rows are right if it fits in anywhere."""
+    kiln = history.readings[rows[0].reading].kiln
+    skipped = {
+        letter.reading
+        for letter in history.dead_letters
+        if letter.is_result and letter.consumer == consumer and history.readings[letter.reading].kiln == kiln
+    }
+    orders = [rows]
+    for number in sorted(skipped - {row.reading for row in rows}):
+        row = Handled(0.0, consumer, number, _SKIPPED)
+        orders = [[*order[:at], row, *order[at:]] for order in orders for at in range(len(order) + 1)]
+    verdicts = (
+        [*_check_values(history, consumer, order), *_check_order(history, consumer, order)]
+        for order in orders
+    )
+    return min(verdicts, key=len)
 
 
 def _as_computed(rows: list[Handled]) -> list[Handled]:
@@ -51,12 +102,11 @@ def _expected(consumer: str, revision: int, so_far: list[int]) -> int:
 
 
 def _check_values(history: History, consumer: str, rows: list[Handled]) -> Iterator[Violation]:
-    weights: dict[str, list[int]] = defaultdict(list)
+    weights: list[int] = []
     for row in rows:
-        reading = history.readings[row.reading]
-        weights[reading.kiln].append(reading.grams)
-        expected = _expected(consumer, row.revision, weights[reading.kiln])
-        if row.grams != expected:
+        weights.append(history.readings[row.reading].grams)
+        expected = _expected(consumer, row.revision, weights)
+        if row.grams not in (expected, _SKIPPED):
             yield Violation(
                 "wrong result", consumer, f"{row.grams} for reading {row.reading}, and not {expected}"
             )
@@ -98,12 +148,39 @@ def _check_once(consumer: str, rows: list[Handled]) -> Iterator[Violation]:
         seen.add(row.reading)
 
 
-def _check_order(history: History, consumer: str, rows: list[Handled]) -> Iterator[Violation]:
-    last: dict[tuple[str, str], int] = {}
+def _check_repeats(history: History, consumer: str, rows: list[Handled]) -> Iterator[Violation]:
+    """A handler gets a reading again only if a fault may have kept it from saving its offset. That of another consumer is none."""
+    if history.commands_for(consumer, "rewind"):
+        return
+    troubles = [trouble for trouble in history.troubles if trouble.only in (None, consumer)]
+    handled_at: dict[int, float] = {}
     for row in rows:
-        reading = history.readings[row.reading]
-        before = last.get((reading.gateway, reading.kiln), 0)
-        if row.reading < before:
-            yield Violation("out of order", consumer, f"reading {row.reading} came after {before}")
+        at = handled_at.get(row.reading)
+        if at is not None and not any(one.begin - SAVE_S <= at <= one.end + CATCH_UP_S for one in troubles):
+            yield Violation(
+                "repeated", consumer, f"reading {row.reading} at {at:.1f} s and at {row.at:.1f} s"
+            )
             return
-        last[reading.gateway, reading.kiln] = row.reading
+        handled_at[row.reading] = row.at
+
+
+def _check_order(history: History, consumer: str, rows: list[Handled]) -> Iterator[Violation]:
+    if consumer == QUEUE:
+        return
+    was_redriven = bool(history.commands_for(consumer, "redrive"))
+    last: dict[str, int] = {}
+    for row in rows:
+        gateway = history.readings[row.reading].gateway
+        is_own = consumer == FILE or (consumer in AT_GATEWAY and gateway == FIRST_GATEWAY)
+        if history.store_damaged_at and not is_own:
+            # What is stored again comes after later readings.
+            continue
+        if row.reading >= last.get(gateway, 0):
+            last[gateway] = row.reading
+        elif not (was_redriven and _may_have_been_dead(history, consumer, row.reading)):
+            yield Violation("out of order", consumer, f"reading {row.reading} came after {last[gateway]}")
+            return
+
+
+def _may_have_been_dead(history: History, consumer: str, number: int) -> bool:
+    return history.may_be_given_up(consumer, number) or not history.readings[number].usable

@@ -8,6 +8,10 @@ from typing import Final, NamedTuple
 CATCH_UP_S: Final = 45.0
 #: Seconds within which a gateway with power and a disk gets a reading onto that disk, with or without a network.
 RECORD_S: Final = 45.0
+#: Seconds within which a sink gets a reading of its own node, with or without a network.
+OWN_EVENT_S: Final = 5.0
+#: Seconds within which a handler saves its offset while nothing disturbs it.
+SAVE_S: Final = 1.0
 #: Seconds after which `status` shows a fault.
 SHOW_S: Final = 12.0
 #: Seconds without trouble after which `status` is clean.

@@ -1,0 +1,148 @@
+"""What can happen to a consumer of any kind: its code raises, it is rewound or added, or it gets or loses `failover`."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+from random import Random
+from typing import Final
+
+from testing.tests.life.actions.durations import a_moment, a_while
+from testing.tests.life.actions.handlers import burst
+from testing.tests.life.gateway import TICK_S
+from testing.tests.life.model.history import (
+    AT_GATEWAY,
+    BALANCE,
+    BILLING,
+    QUEUE,
+    RETRIES,
+    SINKS,
+    STOCK,
+    SUMMARIES,
+    TABLE,
+    TOTALS,
+    WAREHOUSE,
+    Command,
+)
+from testing.tests.life.plant import OFFICE, Plant
+from testing.tests.life.world import MOVABLE
+
+_WITH_RETRIES: Final = (*AT_GATEWAY, SUMMARIES, TOTALS, BALANCE, BILLING, STOCK, WAREHOUSE)
+FAILING: Final = (*_WITH_RETRIES, QUEUE)
+REWINDABLE: Final = (*_WITH_RETRIES, TABLE)
+
+
+async def _kill_between_attempts(plant: Plant, dice: Random, consumer: str) -> None:
+    failures = plant.world.services[consumer].failures
+    before = failures.total()
+    with contextlib.suppress(TimeoutError):
+        await plant.mesh.until(lambda: failures.total() > before, within=2 * TICK_S)
+    await plant.mesh.advance(dice.uniform(0, 0.8))
+    nodes = plant.nodes_of(consumer)
+    await plant.restart(*dice.sample(nodes, dice.randint(1, len(nodes))), kill=dice.random() < 0.8)
+
+
+async def _fail(plant: Plant, dice: Random, consumer: str) -> None:
+    """Let a consumer raise for all readings or for some: always, or only at first."""
+    service = plant.world.services[consumer]
+    plant.failing[consumer] = "redrive" if dice.random() < 0.8 else "discard"
+    coming = len(plant.history.readings) + 1
+    with plant.trouble("consumer raises", only=consumer):
+        how = dice.choice(("down", "some", "flaky"))
+        service.down = how == "down"
+        service.refuses = set(dice.sample(range(coming, coming + 8), 4 if how == "some" else 0))
+        service.flaky = dice.randint(1, RETRIES) if how == "flaky" else 0
+        service.rejects = how != "flaky" and dice.random() < 0.3
+        await burst(plant, dice, dice.randint(0, 6))
+        if dice.random() < 0.5:
+            await _kill_between_attempts(plant, dice, consumer)
+        await a_moment(plant, dice)
+        if dice.random() < 0.2:
+            await plant.consumers.run("redrive", consumer, check=False)
+        service.down = False
+        service.refuses = set()
+        service.flaky = 0
+
+
+async def consumer_raises(plant: Plant, dice: Random) -> None:
+    """A pipeline raises after it has changed its state. Sometimes its node is killed during the redrive."""
+    if (consumer := plant.choose(dice, FAILING)) is None:
+        return
+    await _fail(plant, dice, consumer)
+    if dice.random() < 0.5:
+        with plant.trouble("redrive", only=consumer):
+            await plant.consumers.run("redrive", consumer, check=False)
+            await plant.mesh.advance(dice.uniform(0, 0.3))
+        if dice.random() < 0.6:
+            await plant.restart(*plant.nodes_of(consumer), kill=True)
+
+
+async def window_function_raises(plant: Plant, dice: Random) -> None:
+    """Only the results of two readings are missing. Their windows keep the readings."""
+    if plant.choose(dice, (SUMMARIES,)) is None:
+        return
+    service = plant.world.services[SUMMARIES]
+    plant.failing[SUMMARIES] = "discard"
+    coming = len(plant.history.readings) + 1
+    with plant.trouble("window function raises", only=SUMMARIES):
+        service.is_in_window = True
+        service.refuses = set(dice.sample(range(coming, coming + 6), 2))
+        service.flaky = dice.randint(0, RETRIES)
+        await burst(plant, dice, 8)
+        if dice.random() < 0.5:
+            await _kill_between_attempts(plant, dice, SUMMARIES)
+        await a_moment(plant, dice)
+        service.refuses = set()
+        service.flaky = 0
+
+
+async def sink_loses_its_peer(plant: Plant, dice: Random) -> None:
+    """The database cannot be reached, or commits without answering. Neither uses up an attempt."""
+    if (consumer := plant.choose(dice, SINKS)) is None:
+        return
+    peer = plant.world.services[consumer]
+    with plant.trouble("sink has no peer", only=consumer):
+        peer.is_unreachable = dice.random() < 0.5
+        peer.loses_answers = not peer.is_unreachable
+        await a_while(plant, dice)
+        peer.is_unreachable = False
+        peer.loses_answers = False
+
+
+async def consumer_is_rewound(plant: Plant, dice: Random) -> None:
+    if (consumer := plant.choose(dice, REWINDABLE)) is None:
+        return
+    await burst(plant, dice, dice.randint(0, 8))
+    with plant.trouble("rewind", only=consumer):
+        await plant.consumers.run("rewind", consumer, check=False)
+        await plant.mesh.advance(dice.uniform(0, 0.3))
+    if dice.random() < 0.3:
+        await plant.restart(*plant.nodes_of(consumer), kill=True)
+
+
+async def consumer_is_added(plant: Plant, dice: Random) -> None:
+    """It has to get all stored readings, and the others none of them again."""
+    world = plant.world
+    if not (absent := [name for name in (*FAILING, TABLE) if name not in world.layout.parts]):
+        return
+    consumer = dice.choice(absent)
+    await a_moment(plant, dice)
+    async with plant.switched_off(*dict.fromkeys((*plant.nodes_of(consumer), OFFICE))):
+        world.layout = replace(world.layout, parts=(*world.layout.parts, consumer))
+        plant.history.consumers += (consumer,)
+        plant.history.commands.append(Command(plant.mesh.elapsed_s, consumer, "add", is_confirmed=True))
+
+
+async def failover_is_added_or_removed(plant: Plant, dice: Random) -> None:
+    """The workers get the version one after the other, and it may be rolled back. Sometimes the consumer has dead letters."""
+    if (consumer := plant.choose(dice, MOVABLE)) is None:
+        return
+    if dice.random() < 0.4:
+        await _fail(plant, dice, consumer)
+    for _ in range(dice.randint(1, 2)):
+        on_disk = plant.world.releases[plant.workers[0]].on_disk ^ {consumer}
+        with plant.trouble("two versions", only=consumer):
+            for name in dice.sample(plant.workers, len(plant.workers)):
+                async with plant.switched_off(name, kill=dice.random() < 0.3):
+                    plant.install(name, on_disk=on_disk)
+                await a_moment(plant, dice)

@@ -1,0 +1,52 @@
+"""`Database`: a sink that stores its position with its rows. It has no unique index, so it shows each repeated event."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+from meshfold.connectors import Setup
+from meshfold.core import Event
+
+from testing.tests.life.records import Reading
+from testing.tests.life.world import OWN_ERROR, World
+
+#: Seconds that a request takes, and its answer.
+TRANSIT_S: Final = 0.05
+
+
+class Database:
+    reaches = ()
+
+    def __init__(self, world: World, consumer: str) -> None:
+        self._world = world
+        self._consumer = consumer
+        self._peer = world.services[consumer]
+        self._position = b""
+
+    async def _send(self) -> None:
+        await asyncio.sleep(TRANSIT_S)
+        if self._peer.is_unreachable:
+            raise ConnectionRefusedError(OWN_ERROR)
+
+    async def open(self, setup: Setup) -> bytes:
+        await self._send()
+        self._position = self._peer.position
+        return self._position
+
+    async def write(self, events: Sequence[Event[Reading]], position: bytes) -> None:
+        await self._send()
+        if self._peer.position != self._position:
+            raise ConnectionResetError(f"{OWN_ERROR} for a node that has lost its lease")
+        for event in events:
+            self._world.check(self._consumer, event.value.number, event.value)
+        for event in events:
+            self._world.add_row(self._consumer, event.value)
+        self._position = self._peer.position = position
+        await asyncio.sleep(TRANSIT_S)
+        if self._peer.loses_answers:
+            raise ConnectionResetError(f"{OWN_ERROR} after a commit")
+
+    async def close(self) -> None:
+        pass
