@@ -108,6 +108,29 @@ async def test_three_nodes_share_the_keys_of_a_handler_in_order_and_a_kill_loses
     assert len(handled) < 660
 
 
+async def test_a_partition_that_moves_to_a_new_node_finishes_its_call_and_repeats_nothing(
+    plant: Plant,
+) -> None:
+    begun: list[int] = []
+    handled: list[tuple[str, int]] = []
+
+    def declare(node: mf.Node) -> None:
+        @node.on(NUMBERS, name="sums", partitions=2, by=value)
+        async def handle(number: int) -> None:
+            begun.append(number)
+            await asyncio.sleep(0.5)
+            handled.append((node.name, number))
+
+    await plant.workers(declare)
+    await plant.store(range(24))
+    await plant.mesh.until(lambda: handled)
+    await plant.mesh.start("w2")
+    await plant.deploy(declare, "w2")
+    await plant.mesh.until(lambda: len(handled) >= 24)
+    assert {name for name, _ in handled} == {"w1", "w2"}
+    assert sorted(begun) == list(range(24))
+
+
 @KINDS
 async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_partition(
     plant: Plant, kind: str

@@ -128,6 +128,8 @@ class TaskRunner(ABC):
     totals: Totals
     #: seconds that a closing consumer waits for `flush`
     flush_s = 2.0
+    #: whether events have effects before their checkpoint. Then `flush` is also called before the task alone moves to another node
+    has_effects = False
 
     @property
     def graph(self) -> Graph | None:

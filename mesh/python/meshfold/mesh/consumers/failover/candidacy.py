@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -77,6 +78,7 @@ class Candidacy(TaskSupervisor):
         self._standby = Standby(context.log, journal)
         self._behind_since: float | None = None
         self._last_term = _EndedTerm()
+        self._resigning: asyncio.Task[object] | None = None
 
     async def prepare(self) -> bool:
         """Declare the journal, and load the last commit of an earlier run of this node. Return whether there is one.
@@ -117,6 +119,20 @@ class Candidacy(TaskSupervisor):
             await super().run()
         finally:
             await self._standby.close()
+
+    def resign(self, job: asyncio.Task[object]) -> None:
+        """Cancel the job that calls `run`. A handler first ends its calls and saves its offset, so that none is repeated."""
+
+        async def flush_and_cancel() -> None:
+            try:
+                await self.flush()
+            finally:
+                job.cancel()
+
+        if self.runner is None or not self.runner.has_effects:
+            job.cancel()
+        elif self._resigning is None or self._resigning.done():
+            self._resigning = self._scope.spawn("resigning", flush_and_cancel())
 
     async def _attempt(self) -> None:
         await self._lead(await self._standby.wait_for(self._campaign()))

@@ -174,7 +174,7 @@ class FailoverConsumer(TaskConsumer):
                 job = self._campaigns[task] = self._context.scope.spawn(f"task {task}", candidacy.run())
                 job.add_done_callback(lambda job: self._wake.set())
             elif not ours and job is not None and not job.cancelling() and may_stop:
-                job.cancel()
+                candidacy.resign(job)
         runs_elsewhere = self._roster.other_partitions is not None
         if self._state == "starting" and (runs_elsewhere or all(task.node for task in self.tasks())):
             self._become_ready()

@@ -146,6 +146,7 @@ class HandlerRunner(TaskRunner):
 
     definition: HandlerDefinition
     flush_s = CLOSE_S + LAST_CHECKPOINT_S
+    has_effects = True
 
     def __init__(
         self,
