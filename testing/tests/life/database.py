@@ -8,6 +8,7 @@ from typing import Final
 
 from meshfold.connectors import Setup
 from meshfold.core import Event
+from meshfold.core.errors import Rejected
 
 from testing.tests.life.records import Reading
 from testing.tests.life.world import OWN_ERROR, World
@@ -39,8 +40,14 @@ class Database:
         await self._send()
         if self._peer.position != self._position:
             raise ConnectionResetError(f"{OWN_ERROR} for a node that has lost its lease")
+        errors: list[Exception] = []
         for event in events:
-            self._world.check(self._consumer, event.value.number, event.value)
+            try:
+                self._world.check(self._consumer, event.value.number, event.value)
+            except (ConnectionError, Rejected) as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
         for event in events:
             self._world.add_row(self._consumer, event.value)
         self._position = self._peer.position = position

@@ -10,10 +10,15 @@ from pathlib import Path
 import pytest
 
 from testing.tests.life.model.history import (
+    ARCHIVE,
+    FIRST_GATEWAY,
     QUEUE,
+    RETRIES,
     SUMMARIES,
     TABLE,
     TOTALS,
+    Audit,
+    Command,
     Crash,
     DeadLetter,
     Failed,
@@ -28,6 +33,7 @@ from testing.tests.life.model.history import (
     RouteWithdrawn,
     SlowConnection,
     StatusSeen,
+    TaskSeen,
     Trouble,
     Written,
 )
@@ -99,6 +105,50 @@ def slow_down(history: History, begin: float, *losses: str) -> None:
     )
 
 
+def give_up(history: History, failures: int, *commands: Command) -> None:
+    lose(history)
+    history.failed += [Failed(11, TABLE, 1)] * failures
+    history.dead_letters.append(DeadLetter(15, TABLE, 1, "it raises"))
+    history.commands += commands
+
+
+def skip_result(history: History, *results: int) -> None:
+    """The window function fails for the second reading."""
+    history.handled = [row for row in history.handled if (row.consumer, row.reading) != (SUMMARIES, 2)]
+    history.failed += [Failed(21, SUMMARIES, 2)] * (RETRIES + 1)
+    history.dead_letters.append(DeadLetter(25, SUMMARIES, 2, "it raises", is_result=True))
+    for number, grams in enumerate(results, 3):
+        change(history, SUMMARIES, number, grams=grams)
+
+
+def read_again(history: History, consumer: str, *, rewound: str = TOTALS) -> None:
+    history.commands.append(Command(100, rewound, "rewind", is_confirmed=True))
+    for name in {consumer, rewound}:
+        rows = [row for row in history.handled if row.consumer == name]
+        history.handled += [row._replace(at=102, seq=row.seq + 4) for row in rows]
+
+
+def repeat_after_a_fault_of_another(history: History) -> None:
+    history.troubles = [Trouble(12, 30, name="it raises", only=TOTALS)]
+    history.statuses.clear()
+    history.handled.append(Handled(50, TABLE, 2, 2, "work", 2))
+
+
+def wait_for_the_broker(history: History) -> None:
+    history.consumers += (ARCHIVE,)
+    history.rights.append(RightChanged(0, FIRST_GATEWAY, "publish", True))
+    history.sensors.clear()
+    for number, reading in history.readings.items():
+        reading.gateway = FIRST_GATEWAY
+        history.handled.append(Handled(29 if number == 2 else reading.at, ARCHIVE, number, reading.grams))
+
+
+def audit(history: History, *, pending: int = 0, **row: object) -> None:
+    tasks = [TaskSeen(consumer, True, 0, 0, 0) for consumer in EXPECTED]
+    tasks[0] = tasks[0]._replace(**row)  # type: ignore[arg-type] # any field
+    history.audits.append(Audit(190, True, tuple(tasks), {}, {}, pending, 0))
+
+
 SPOILERS: dict[str, Callable[[History], object]] = {
     "not handled: table": lose,
     "loss not counted: table": expire,
@@ -108,6 +158,24 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     "backlog too slow: table": lambda history: slow_down(history, 25),
     "starved by a backlog: table": lambda history: slow_down(history, 27, "office lost the server"),
     "healthy dead letter: queue": bury,
+    "given up early: table": lambda history: give_up(history, RETRIES),
+    "not handled: table, after a redrive": lambda history: give_up(
+        history, RETRIES + 1, Command(16, TABLE, "redrive")
+    ),
+    "not handled: totals, after a rewind": lambda history: history.commands.append(
+        Command(100, TOTALS, "rewind", is_confirmed=True)
+    ),
+    "own event waited: archive": wait_for_the_broker,
+    "repeated: table": repeat_after_a_fault_of_another,
+    "two results: queue, after the rewind of another": lambda history: read_again(history, QUEUE),
+    "wrong result: summaries, without a reading whose result has failed": lambda history: skip_result(
+        history, 5, 13
+    ),
+    "commands disagree: table, lag": lambda history: audit(history, lag=1),
+    "commands disagree: table, dead": lambda history: audit(history, dead=1),
+    "commands disagree: table, missed": lambda history: audit(history, missed=1),
+    "commands disagree: table, stopped": lambda history: audit(history, running=False),
+    "commands disagree: flow": lambda history: audit(history, pending=1),
     "not recorded: gw": lambda history: history.sensors.update(gw=Period(0, 90)),
     "invented: table": lambda history: history.handled.append(Handled(50, TABLE, 9, 1)),
     "wrong result: summaries": lambda history: change(history, SUMMARIES, 4, grams=15),
@@ -148,7 +216,7 @@ def test_a_right_history_has_no_violation() -> None:
 def test_a_spoilt_history_has_its_violation(name: str) -> None:
     history = right_history()
     SPOILERS[name](history)
-    assert [violation.name for violation in judge(history)] == [name]
+    assert [violation.name for violation in judge(history)] == [name.partition(",")[0]]
 
 
 def test_a_counted_expiry_a_failed_job_and_a_repeated_delivery_are_right() -> None:
@@ -157,6 +225,15 @@ def test_a_counted_expiry_a_failed_job_and_a_repeated_delivery_are_right() -> No
     bury(history)
     history.failed.append(Failed(11, QUEUE, 1))
     history.handled.append(history.handled[-1]._replace(at=50))
+    assert judge(history) == []
+
+
+def test_a_discarded_reading_a_skipped_result_and_a_rewind_are_right() -> None:
+    history = right_history()
+    give_up(history, RETRIES + 1, Command(16, TABLE, "discard"), Command(17, TABLE, "redrive"))
+    skip_result(history)
+    read_again(history, TOTALS)
+    audit(history)
     assert judge(history) == []
 
 

@@ -53,6 +53,7 @@ async def _fail(plant: Plant, dice: Random, consumer: str) -> None:
         service.refuses = set(dice.sample(range(coming, coming + 8), 4 if how == "some" else 0))
         service.flaky = dice.randint(1, RETRIES) if how == "flaky" else 0
         service.rejects = how != "flaky" and dice.random() < 0.3
+        plant.mesh.note(f"its service {'rejects' if service.rejects else 'fails'}: {how}")
         await burst(plant, dice, dice.randint(0, 6))
         if dice.random() < 0.5:
             await _kill_between_attempts(plant, dice, consumer)
