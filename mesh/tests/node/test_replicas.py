@@ -133,6 +133,26 @@ async def test_one_replica_runs_a_pipeline_and_the_next_continues_with_its_state
 
 
 @pytest.mark.soak
+async def test_replicas_move_the_checkpoint_of_their_member_when_failover_is_added(
+    mesh: SimulatedMesh,
+) -> None:
+    failover = False
+
+    async def shop_app(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(PRICES).scan(mf.sum_()).into(ORDERS, name="order", failover=failover)
+
+    totals: list[int] = []
+    _, office = await mesh.start(shop_app, "office")
+    office.on(ORDERS, name="totals")(totals.append)
+    await office.publish(PRICES, 1, until="stored")
+    await add_workers(mesh)
+    failover = True
+    await mesh.start("first", "second")
+    await office.publish(PRICES, 2)
+    await mesh.until(lambda: len(totals) > 1, 15)
+    assert totals == [1, 3]
+
+
 async def test_replicas_gain_and_lose_rights_with_their_member_and_are_retired_with_it(
     mesh: SimulatedMesh,
 ) -> None:

@@ -35,7 +35,7 @@ class DeclaresWork(Everyday):
         return self._declare_once(
             f"the consumer {options.name}",
             lambda pipes: pipes.start_consumer(options, tasks),
-            lambda _: not options.failover,
+            lambda _: options.partitions is None,
         )
 
     def pipeline(
@@ -59,7 +59,7 @@ class DeclaresWork(Everyday):
         sent only after it, so readers get each output once. Other effects of functions may repeat.
 
         It may also read live routes and latest values, as for a lookup table, and publish on such routes. Live events arrive at
-        most once. Of several replicas, one at a time runs it.
+        most once. Of several replicas, one at a time runs it, unless it has partitions.
 
         :param name: `a-z 0-9 . _ / -`, about 40 characters at most. A consumer with a new name has no offset and no state
         :param retry: how often a function, a window, a timer or an actor without its own policy is retried if it raises, before

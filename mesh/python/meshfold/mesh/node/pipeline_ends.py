@@ -72,7 +72,7 @@ class NodeEnds(NamedTuple):
         return self.declare_once(
             f"the consumer {name}",
             lambda pipes: pipes.start_consumer(options, tasks),
-            lambda _: not options.failover,
+            lambda _: options.partitions is None,
         )
 
     def observe(self, pipeline: FinishedPipeline, *, is_stream: bool) -> Operator:
