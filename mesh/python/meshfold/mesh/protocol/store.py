@@ -467,7 +467,7 @@ class StoreSummary(Record, frozen=True):
     away: tuple[str, ...] = ()
 
 
-class AcknowledgingPartitions(Record, frozen=True):
+class AcknowledgingPartitions(ChangeRequest, frozen=True):
     """Some partitions of a consumer. It has an event only when all of its partitions have."""
 
     consumer: Annotated[str, msgspec.Meta(max_length=128)]
