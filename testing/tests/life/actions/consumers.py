@@ -11,9 +11,9 @@ from testing.tests.life.actions.durations import a_moment, a_while
 from testing.tests.life.actions.handlers import burst
 from testing.tests.life.gateway import TICK_S
 from testing.tests.life.model.history import (
-    AT_GATEWAY,
     BALANCE,
     BILLING,
+    PIPELINE,
     QUEUE,
     RETRIES,
     SINKS,
@@ -21,13 +21,13 @@ from testing.tests.life.model.history import (
     SUMMARIES,
     TABLE,
     TOTALS,
-    WAREHOUSE,
     Command,
 )
-from testing.tests.life.plant import OFFICE, Plant
+from testing.tests.life.plant import BROKER, OFFICE, Plant
 from testing.tests.life.world import MOVABLE
 
-_WITH_RETRIES: Final = (*AT_GATEWAY, SUMMARIES, TOTALS, BALANCE, BILLING, STOCK, WAREHOUSE)
+PIPELINES: Final = (PIPELINE, SUMMARIES, TOTALS, BALANCE)
+_WITH_RETRIES: Final = (*PIPELINES, *SINKS, BILLING, STOCK)
 FAILING: Final = (*_WITH_RETRIES, QUEUE)
 REWINDABLE: Final = (*_WITH_RETRIES, TABLE)
 
@@ -37,9 +37,9 @@ async def _kill_between_attempts(plant: Plant, dice: Random, consumer: str) -> N
     before = failures.total()
     with contextlib.suppress(TimeoutError):
         await plant.mesh.until(lambda: failures.total() > before, within=2 * TICK_S)
-    await plant.mesh.advance(dice.uniform(0, 0.8))
+    await plant.mesh.advance(dice.uniform(0, 0.7))
     nodes = plant.nodes_of(consumer)
-    await plant.restart(*dice.sample(nodes, dice.randint(1, len(nodes))), kill=dice.random() < 0.8)
+    await plant.restart(*(nodes if dice.random() < 0.7 else [dice.choice(nodes)]), kill=dice.random() < 0.8)
 
 
 async def _fail(plant: Plant, dice: Random, consumer: str) -> None:
@@ -54,9 +54,10 @@ async def _fail(plant: Plant, dice: Random, consumer: str) -> None:
         service.flaky = dice.randint(1, RETRIES) if how == "flaky" else 0
         service.rejects = how != "flaky" and dice.random() < 0.3
         plant.mesh.note(f"its service {'rejects' if service.rejects else 'fails'}: {how}")
-        await burst(plant, dice, dice.randint(0, 6))
-        if dice.random() < 0.5:
+        plant.world.bursts[dice.choice(plant.gateways)] += [0] * dice.randint(0, 6)
+        if dice.random() < 0.6:
             await _kill_between_attempts(plant, dice, consumer)
+        await plant.mesh.advance(TICK_S)
         await a_moment(plant, dice)
         if dice.random() < 0.2:
             await plant.consumers.run("redrive", consumer, check=False)
@@ -89,12 +90,36 @@ async def window_function_raises(plant: Plant, dice: Random) -> None:
         service.is_in_window = True
         service.refuses = set(dice.sample(range(coming, coming + 6), 2))
         service.flaky = dice.randint(0, RETRIES)
-        await burst(plant, dice, 8)
+        plant.world.bursts[dice.choice(plant.gateways)] += [0] * 8
         if dice.random() < 0.5:
             await _kill_between_attempts(plant, dice, SUMMARIES)
+        await plant.mesh.advance(TICK_S)
         await a_moment(plant, dice)
         service.refuses = set()
         service.flaky = 0
+
+
+async def killed_after_a_result(plant: Plant, dice: Random) -> None:
+    """A result has left its pipeline, so its checkpoint is stored. If the next run got that reading again, it would fail."""
+    if (consumer := plant.choose(dice, PIPELINES)) is None:
+        return
+    mesh = plant.mesh
+    nodes = plant.nodes_of(consumer)
+    service = plant.world.services[consumer]
+    handled = plant.history.handled
+    async with plant.claim(BROKER, *nodes):
+        with plant.trouble("killed after a result", halts=tuple(nodes)), contextlib.ExitStack() as delays:
+            for name in nodes:
+                delays.enter_context(mesh.delay(name, 0.2))
+            before = len(handled)
+            with contextlib.suppress(TimeoutError):
+                await mesh.until(
+                    lambda: any(row.consumer == consumer for row in handled[before:]), 3 * TICK_S
+                )
+            service.refuses = {row.reading for row in handled if row.consumer == consumer}
+            for name in nodes:
+                mesh.kill(name)
+                mesh.launch(name)
 
 
 async def sink_loses_its_peer(plant: Plant, dice: Random) -> None:

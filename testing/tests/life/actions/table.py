@@ -85,6 +85,7 @@ _TABLE: Final = (
     # Consumers of any kind
     Action(consumers.consumer_raises, 14, needs_one_of=consumers.FAILING),
     Action(consumers.window_function_raises, 2, needs=(SUMMARIES,)),
+    Action(consumers.killed_after_a_result, 3, needs_one_of=consumers.PIPELINES),
     Action(consumers.sink_loses_its_peer, 2, needs_one_of=SINKS),
     Action(consumers.consumer_is_rewound, 5, needs_one_of=consumers.REWINDABLE),
     Action(consumers.consumer_is_added, 2),
