@@ -227,3 +227,40 @@ async def test_latest_values_do_not_pile_up_while_a_pipeline_retries(
     divisors.append(1)
     await mesh.until(lambda: 19 in seen)
     assert seen == [0, 1, 19]
+
+
+@pytest.mark.parametrize(("kind", "clock"), [("handler", "+2s"), ("pipeline", "+2s"), ("handler", "-2s")])
+async def test_a_skip_leaves_out_exactly_the_own_events_that_were_stored(
+    simulated_mesh: SimulatedMesh, kind: str, clock: str
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures("is down")
+    failing = {2, 3}
+    done = list[int]()
+
+    def call(number: int) -> int:
+        if number in failing:
+            raise ConnectionError("the server is down")
+        done.append(number)
+        return number
+
+    async def app(node: mf.Node, stop: asyncio.Event) -> None:
+        if kind == "handler":
+            node.on(OWN, name="job")(call)
+        else:
+            node.pipe(OWN).map(call).into(SUMS, name="job", retry=mf.Retry(100, backoff_max=1))
+
+    worker = await mesh.start(("worker", app))
+    mesh.set_clock("worker", clock)
+    for number in (1, 2, 3):
+        await worker.publish(OWN, number, until="durable")
+        await mesh.advance(0.2)
+    assert (await mesh.command("consumer skip job --to now --yes --json")).json["skipped"] == 2
+    failing.clear()
+    await worker.publish(OWN, 4)
+    await mesh.advance(3)
+    with mesh.cut("worker"):
+        worker = await mesh.restart("worker")
+        await worker.publish(OWN, 5, until="stored")
+        await mesh.until(lambda: 5 in done)
+    assert done == [1, 4, 5]

@@ -68,8 +68,9 @@ class LocalRows:
         self.address = address
         self.keys = keys
         self._now_ms = now_ms
-        #: the last row that is on the disk, and the last that is known to be confirmed
+        #: the last row that is on the disk, and the last ones that are known to be acknowledged and confirmed
         self.written = 0
+        self.sent = 0
         self.confirmed = 0
         #: how long the broker keeps the route; None is for ever
         self.age_s: float | None = None

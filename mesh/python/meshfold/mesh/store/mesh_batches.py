@@ -148,6 +148,8 @@ class MeshBatches:
         if opened.header.sender_tag == self._opener.tag or not self.missing.reads_outboxes:
             copies = self.missing.count_copies(route, entry, numbering.duplicates - duplicates)
             numbering.duplicates -= copies
+            if batch is not None:
+                self.missing.count_repeated(route, entry, batch.count - batch.seen)
         return batch
 
     async def close(self) -> None:

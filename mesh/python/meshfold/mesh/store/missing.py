@@ -177,6 +177,13 @@ class MissingEvents:
         is_counted = passed is not None and entry.seq <= passed.seq
         return 0 if is_counted else self._take_ahead(route.address, events)
 
+    def count_repeated(self, route: Route[Any], entry: StreamMessage, events: int) -> None:
+        """Note that the broker has delivered events which an earlier run had read from an outbox, and had not finished."""
+        position = self._position
+        passed = position.passed.get(route.address)
+        if passed is not None and entry.seq <= passed.seq and position.ahead.get(route.address, 0) < 0:
+            position.ahead[route.address] = min(0, position.ahead[route.address] + events)
+
     def forget_own(self) -> None:
         """Note that the broker has delivered all that was read from outboxes."""
         self._position.ahead = dict.fromkeys(self._position.ahead, 0)

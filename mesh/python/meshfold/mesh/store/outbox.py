@@ -65,6 +65,7 @@ async def load_rows(rows: LocalRows, retention: Retention) -> None:
     if (note := await rows.store.note(f"outbox/{rows.name}")) and not rows.confirmed:
         progress = msgspec.msgpack.decode(note, type=_Progress)
         rows.confirmed = progress.confirmed
+        rows.sent = progress.receipts[-1].number if progress.receipts else progress.confirmed
         rows.age_s = longest_age_s(retention, progress.declared)
 
 
@@ -173,7 +174,9 @@ class Outbox:
 
     def notify(self) -> None:
         """Wake those calls of `until` whose conditions are true."""
-        self.rows.confirmed = self.confirmed if self.is_open else self.rows.confirmed
+        if self.is_open:
+            self.rows.confirmed = self.confirmed
+            self.rows.sent = self.sent
         self.on_change()
         for woken, condition in self._waiting.items():
             if not woken.done() and condition():

@@ -152,9 +152,9 @@ class OwnBatches:
         if self._position.since_ns is None and not await self._begin_at_newest(is_cut_off=is_cut_off):
             return None
         for reader in list(self._active):
-            if reader.after is None:
+            if reader.has_to_seek(is_cut_off=is_cut_off):
                 tests = [partial(self._is_before, reader, run) for run in self._resumed_in(reader)]
-                await reader.seek(list(tests))
+                await reader.seek(list(tests), is_cut_off=is_cut_off)
             await reader.fill()
             reader.resume(self._broker.read_until_s, is_cut_off=is_cut_off)
             if reader.is_done:

@@ -235,7 +235,7 @@ class Position(msgspec.Struct, array_like=True):
         It keeps the numbers that came from the outboxes of its node, because the broker may store their events after that time.
         """
         own = {
-            source: msgspec.structs.replace(seen, is_skipped=True)
+            source: msgspec.structs.replace(seen, is_skipped=True, unfinished=0)
             for source, seen in self.sources.items()
             if self.ahead and not seen.entry_seq
         }

@@ -4,6 +4,8 @@ Invariants
 - It offers only rows that are on the disk, in their order.
 - It offers no row behind one that it lacks, until the broker has delivered what it has, or that row has expired.
 - `Position.rows` only saves time. The event numbers decide what is new, and the broker delivers whatever is left out here.
+- `Position.since_ns` is a time of the broker, and a row has only that of its node. So the broker delivers the rows that it has from
+  that time on. The times of the rows decide only while the node is cut off.
 """
 
 from __future__ import annotations
@@ -25,6 +27,8 @@ __all__ = ("RowReader",)
 #: Bytes of new rows that wait in memory, and bytes that are read from the disk at once.
 QUEUED_BYTES_MAX: Final = 4 * 1024 * 1024
 READ_BYTES: Final = 512 * 1024
+#: Seconds that a reader which begins at a time waits for the acknowledgements of rows. After a crash, the broker may have them already.
+UNSENT_S: Final = 5.0
 
 
 class RowReader:
@@ -53,6 +57,10 @@ class RowReader:
         self._lacks_ms = 0
         #: whether the events that are missing before the next row will not come any more
         self.follows_gap = False
+        #: whether it waits because only the broker knows which rows are before `Position.since_ns`
+        self._awaits_beginning = False
+        #: until when it waits for the acknowledgements of those rows; None if it has all
+        self._unsent_until: float | None = None
         rows.listeners.add(self)
 
     def added(self, row: Row) -> None:
@@ -76,12 +84,25 @@ class RowReader:
         """Whether it has passed all rows that are on the disk, and lacks none."""
         return self.after is not None and self.after >= self.rows.written and self.waits_since is None
 
-    async def seek(self, tests: list[Callable[[Row], bool]]) -> None:
+    @property
+    def _is_overdue(self) -> bool:
+        return self._unsent_until is not None and self._now() > self._unsent_until
+
+    def has_to_seek(self, *, is_cut_off: bool) -> bool:
+        """Return whether `seek` has to be called: at first, and again if the broker cannot decide where it begins."""
+        return self.after is None or (self._awaits_beginning and (is_cut_off or self._is_overdue))
+
+    async def seek(self, tests: list[Callable[[Row], bool]], *, is_cut_off: bool) -> None:
         """Find the row at which the position continues.
 
         :param tests: for each run with unfinished events: whether a row is before these
         """
         rows = self.rows
+        if self._awaits_beginning:
+            self._awaits_beginning = False
+            self.after = None
+            self.waits_since = None
+            self.reopened()
         after, at_ms = self._position.rows.get(rows.name, (0, 0))
         if after > rows.evicted[0]:
             stored = await rows.store.rows(rows.name, after - 1, 1)
@@ -91,12 +112,22 @@ class RowReader:
         for is_before in tests:
             after = await self._last_row(is_before, after)
         since_ms = (self._position.since_ns or 0) // 10**6
-        if since_ms and not after and rows.evicted[1] < since_ms:
+        is_undecided = bool(since_ms) and not after
+        if is_undecided and not is_cut_off:
+            after = min(rows.sent, rows.written) if self._is_overdue else rows.written
+        elif is_undecided and rows.evicted[1] < since_ms:
             after = await self._last_row(lambda row: row.at_ms < since_ms, rows.written)
             after = max(after, rows.evicted[0])
         stored = await rows.store.rows(rows.name, after - 1, 1) if after else []
-        self._position.rows[rows.name] = after, stored[0].at_ms if stored else 0
         self.after = after
+        self._after_ms = stored[0].at_ms if stored else 0
+        if is_undecided and after and not is_cut_off:
+            self._awaits_beginning = True
+            self._unsent_until = self._now() + UNSENT_S if rows.sent < after else None
+            self._position.rows.pop(rows.name, None)
+            self.wait_for_broker(0)
+        else:
+            self._position.rows[rows.name] = after, self._after_ms
 
     async def _last_row(self, is_before: Callable[[Row], bool], high: int) -> int:
         """Return the last row up to a number that passes a test, as all before it do. Evicted rows count as passed."""
@@ -126,12 +157,18 @@ class RowReader:
         """
         if self.waits_since is None:
             return
+        if self._awaits_beginning and self._unsent_until is not None:
+            if self.rows.sent >= (self.after or 0):
+                self._unsent_until = None
+                self.waits_since = self._now()
+            return
         has_expired = is_cut_off and self.rows.has_expired(self._lacks_ms)
         if has_expired or (broker_until_s is not None and broker_until_s > self.waits_since):
             self.waits_since = None
             self._lacks_ms = 0
             self.follows_gap = True
-            if self.after is not None and self._position.rows[self.rows.name][0] < self.after:
+            self._awaits_beginning = False
+            if self.after is not None and self._position.rows.get(self.rows.name, (0, 0))[0] < self.after:
                 self._position.rows[self.rows.name] = self.after, self._after_ms
 
     async def fill(self) -> None:

@@ -159,10 +159,17 @@ class HandlerInputs:
             self._state.changed.set()
         return None
 
-    def _mark(self) -> tuple[Anchor, int | None, int, int, int]:
+    def _mark(self) -> tuple[Anchor, int | None, int, int, int, int]:
         """What can change in the offset without an event."""
         read = self._read
-        return read.anchor, read.since_ns, read.missed, len(read.passed), sum(read.ahead.values())
+        return (
+            read.anchor,
+            read.since_ns,
+            read.missed,
+            len(read.passed),
+            len(read.rows),
+            sum(read.ahead.values()),
+        )
 
     async def _open(self, batch: Batch, anchor: Anchor) -> ReadBatch | None:
         opened = OpenBatch(batch, anchor, range(batch.first_seq + batch.seen, batch.last_seq + 1))
