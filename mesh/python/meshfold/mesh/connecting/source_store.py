@@ -59,6 +59,7 @@ class SourceStore:
         self._committer = committer
         # All sources hold them in the same order.
         self._shares = sorted(shares, key=lambda share: share.route.address)
+        self._attributions = {share.route.address: share.attribution for share in shares}
         self._options = options
         self._tally = tally
         self._quality = quality_route(options.route)
@@ -227,6 +228,7 @@ class SourceStore:
         except (WouldBlock, QueueFull):
             await self._seal()
             await self._graph.apublish(route, value, key=key, time=time_ns)
+        self._attributions[route.address].count()
 
 
 def _check_key(key: object) -> None:

@@ -55,7 +55,7 @@ class EventSource(Protocol[T]):
         ...
 
     def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
-        """Return the block in which an event has to be handled alone, if it has to."""
+        """Return the block in which an event has to be handled alone, if it has to. Called right before each call, in its task."""
         ...
 
 
@@ -103,6 +103,11 @@ class HandlerCalls(Generic[T]):
         self._is_stopping = False
         #: set when events are added or finished
         self._changed = asyncio.Event()
+
+    @property
+    def is_calling(self) -> bool:
+        """Whether a call has not returned yet."""
+        return bool(self._running)
 
     async def wait_for_room(self) -> None:
         """Return when further events may be added."""

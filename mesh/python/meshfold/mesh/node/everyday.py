@@ -113,7 +113,8 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         check_route(r)
         timeout_s = to_seconds(timeout, "timeout")
         bridge = self._shared(r)
-        is_stored = session.store.shared(r.address) is not None
+        stored = session.store.shared(r.address)
+        is_stored = stored is not None
         if until is not None:
             check_choice("until", until, LEVELS)
             if not is_stored:
@@ -124,14 +125,14 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
                 )
         if not envelope.get("parents") and not envelope.get("traceparent"):
             envelope["traceparent"] = active_traceparent()
-        graph = session.me.graph
+        publisher = session.me.graph if stored is None else stored.attribution.publisher()
         try:
-            event = graph.try_publish(r, value, **envelope)
+            event = publisher.try_publish(r, value, **envelope)
         except WouldBlock:
             event = None
 
         async def finish() -> Event[T]:
-            published = event or await graph.apublish(r, value, **envelope)
+            published = event or await publisher.apublish(r, value, **envelope)
             if is_stored and (until or bridge.route.delay is None or bridge.state == "failed"):
                 default: Level = "durable" if session.me.context.temporary_state else "queued"
                 await bridge.reached(until or default, timeout_s)

@@ -168,7 +168,8 @@ class HandlesEvents(Declares):
         On a route with `keep` the handler is a consumer: its offset passes an event when the function has returned for it. After an
         error the event is tried again, while other keys continue until about 4,096 events wait. If the function raises `Rejected`, or
         `retry` is used up, the event becomes a dead letter: see `meshfold consumer show`. After a crash or a takeover, events can come
-        twice. What the function has published on durable routes is stored before the offset.
+        twice. What the function has published on durable routes is stored before the offset. Other routes do not hold up the offset,
+        unless `graph.publish` or a thread of your own has used them during a call.
         On a live route a failure is counted, and a handler that is too slow loses the oldest events, which are counted, too.
         A route with `latest=True` is handled like a live one, but each run begins with the newest stored value of each key.
         If the producer disagrees on whether the route is durable, `meshfold status` has a problem.

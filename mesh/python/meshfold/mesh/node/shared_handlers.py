@@ -32,6 +32,7 @@ from meshfold.mesh.live.handler_spec import HandlerSpec
 from meshfold.mesh.member.enrolment.replica_folder import replica_lock, try_lock
 from meshfold.mesh.node.handling import Handler
 from meshfold.mesh.node.pipes import Pipes
+from meshfold.mesh.store.attribution import HandlerOutputs
 from meshfold.mesh.store.lazy_store import LazyStore
 
 if TYPE_CHECKING:
@@ -54,18 +55,25 @@ class NodeBeside(NamedTuple):
 
 
 class _Finishing:
-    """Waits for what a handler has returned, and until what it has published is on the disk of its replica, or with failover at the broker."""
+    """Calls a handler. Waits for its result, and until what it has published is on the disk of its replica, or with failover at the broker."""
 
-    def __init__(self, result: object, store: LazyStore, *, failover: bool) -> None:
-        self._result = result
+    def __init__(
+        self, function: Callable[[Any], object], store: LazyStore, argument: object, *, failover: bool
+    ) -> None:
         self._store = store
         self._failover = failover
+        self._outputs = HandlerOutputs(store.attributions)
+        self._outputs.begin_call()
+        self._result = function(argument)
 
     def __await__(self) -> Generator[Any, None, None]:
+        # The function may have been called in a thread.
+        self._outputs.begin_call()
         result = self._result
         while inspect.isawaitable(result):
             result = yield from result.__await__()
-        yield from self._store.wait_for_outputs(at_broker=self._failover).__await__()
+        addresses = self._outputs.take(is_calling=False)
+        yield from self._store.wait_for_outputs(addresses, at_broker=self._failover).__await__()
 
 
 class _SharedConsumer(Supervised, Consumer):
@@ -181,7 +189,7 @@ class SharedHandlers:
         failover = options is not None and options.failover
         finishing = dataclasses.replace(
             spec,
-            function=lambda argument: _Finishing(spec.function(argument), replica.store, failover=failover),
+            function=partial(_Finishing, spec.function, replica.store, failover=failover),
         )
         return self._add(
             replica,

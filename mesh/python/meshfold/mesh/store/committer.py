@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
+from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.store.local_store import LocalStore
@@ -29,6 +30,7 @@ PROBLEM: Final = "durable file"
 class SharedOutput(Protocol):
     """A shared route."""
 
+    route: Route[Any]
     outbox: Outbox
     #: rows that are not on the disk yet
     staged: list[Row]
@@ -96,10 +98,11 @@ class Committer:
         if self._writes:
             await self._writes[-1].done.wait()
 
-    async def wait_for_outputs(self) -> None:
-        """Return when all events that this node has published on durable routes before the call are on its disk."""
+    async def wait_for_outputs(self, is_wanted: Callable[[Route[Any]], bool]) -> None:
+        """Return when all events that this node has published on some routes before the call are on its disk. It ends their `delay`."""
         for output in [output for output in self.outputs if output.pending or output.staged]:
-            await output.wait_until_written()
+            if is_wanted(output.route):
+                await output.wait_until_written()
 
     def remove_output(self, output: SharedOutput) -> None:
         """Write no more rows of an output. Idempotent."""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from meshfold.core import Event
 from meshfold.core.concurrency.scope import Scope
-from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.factory import BridgeFactory
 from meshfold.mesh.member.connection import BrokerConnection
@@ -23,6 +23,8 @@ from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
 
 if TYPE_CHECKING:
+    from meshfold.mesh.store.attribution import RouteAttribution
+    from meshfold.mesh.store.outgoing import DurableShare
     from meshfold.mesh.store.routes import DurableRoutes
 
 __all__ = ("LazyStore",)
@@ -107,7 +109,7 @@ class LazyStore:
         if self._me.store.restart_state.outboxes_path.exists():
             self.routes.earlier.start()
 
-    def shared(self, address: str) -> Bridge | None:
+    def shared(self, address: str) -> DurableShare | None:
         """See `DurableRoutes.shared`."""
         return None if self._routes is None else self._routes.shared(address)
 
@@ -120,10 +122,14 @@ class LazyStore:
         if self._routes is not None:
             await self._routes.earlier.wait_until_sent()
 
-    async def wait_for_outputs(self, *, at_broker: bool = False) -> None:
+    def attributions(self) -> list[RouteAttribution]:
+        """See `DurableRoutes.attributions`."""
+        return [] if self._routes is None else self._routes.attributions()
+
+    async def wait_for_outputs(self, addresses: Collection[str], *, at_broker: bool) -> None:
         """See `DurableRoutes.wait_for_outputs`."""
         if self._routes is not None:
-            await self._routes.wait_for_outputs(at_broker=at_broker)
+            await self._routes.wait_for_outputs(addresses, at_broker=at_broker)
 
     def outbox_rows(self) -> list[OutboxRow]:
         """See `DurableRoutes.outbox_rows`."""

@@ -22,6 +22,7 @@ from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import AcknowledgingPartitions
 from meshfold.mesh.store.acknowledgements import Acknowledgements
+from meshfold.mesh.store.attribution import RouteAttribution
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.earlier_outboxes import EarlierOutboxes
 from meshfold.mesh.store.entry import EntryHeader
@@ -73,6 +74,7 @@ class DurableShare(Bridge):
         self._committer = committer
         self._live = live
         self.options = options
+        self.attribution = RouteAttribution(me.graph, route, scope.loop)
         self._storing = self._scope.child("storing")
         self.writer = RouteWriter(me, self._storing, log, committer, route, options, route.address)
         self.staged = self.writer.staged

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -27,6 +27,7 @@ from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.route_rows import OutboxRow
 from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge, Acknowledged
 from meshfold.mesh.rpc.responder import Handlers
+from meshfold.mesh.store.attribution import RouteAttribution
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.earlier_outboxes import EarlierOutboxes
 from meshfold.mesh.store.graph_reader import GraphReader, StreamReader
@@ -209,11 +210,18 @@ class DurableRoutes:
                 await share.reached("durable", timeout_s)
         return await PastRead(self.log, self._records.refusals.reject, route, span).run(take, timeout_s)
 
-    async def wait_for_outputs(self, *, at_broker: bool) -> None:
-        """Return when what this node has published on durable routes before the call is on its disk, and perhaps at the broker."""
-        await self.committer.wait_for_outputs()
+    def attributions(self) -> list[RouteAttribution]:
+        """Return those of the shared routes. Any thread may call it."""
+        return [share.attribution for share in list(self._shares.values())]
+
+    async def wait_for_outputs(self, addresses: Collection[str], *, at_broker: bool) -> None:
+        """Return when what this node has published on some routes before the call is on its disk, and perhaps at the broker."""
+        shares = [self._shares[address] for address in addresses if address in self._shares]
+        for share in shares:
+            if share.pending or share.staged:
+                await share.wait_until_written()
         if at_broker:
-            rows = {share: share.outbox.last for share in list(self._shares.values())}
+            rows = {share: share.outbox.last for share in shares}
             await poll_until(
                 lambda: all(
                     share.state == "closed" or share.outbox.sent >= row for share, row in rows.items()

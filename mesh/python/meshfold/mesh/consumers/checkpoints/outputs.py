@@ -15,6 +15,7 @@ from meshfold.core.errors import TooLarge, WouldBlock
 from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.consumers.checkpoints.records import OutputBatch
 from meshfold.mesh.store import Origin
+from meshfold.mesh.store.attribution import RouteAttribution
 from meshfold.mesh.store.entry import EntryHeader
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.routes import DurableRoutes
@@ -49,6 +50,7 @@ class Outputs:
         send_early: bool,
     ) -> None:
         self._graph = graph
+        self._durable = durable
         self._log = durable.log
         self._earlier = durable.earlier
         self._committer = durable.committer
@@ -110,25 +112,24 @@ class Outputs:
 
     async def forward(self, outputs: Sequence[OutputBatch], origin: Origin) -> None:
         """Publish the batches that have no writer. Return when the latest values among them are on the disk."""
-        must_wait = False
+        latest: set[str] = set()
         for output in outputs:
             route = self._forwarded.get(output.address)
             if route is None or output.schema_id != route.schema.id:
                 continue
-            must_wait |= route.is_durable and route.delay is None
+            publisher: Graph | RouteAttribution = self._graph
+            if (share := self._durable.shared(route.address)) is not None:
+                # They have already waited for the route's `delay`, before their checkpoint.
+                latest.add(route.address)
+                publisher = share.attribution
             for event in batch_events(
                 route, output.meta, output.payload, origin.producer, origin.incarnation, ()
             ):
                 try:
-                    self._graph.try_publish(
-                        route, event.value, key=event.key, time=event.time, parents=[event]
-                    )
+                    publisher.try_publish(route, event.value, key=event.key, time=event.time, parents=[event])
                 except WouldBlock:
-                    await self._graph.apublish(
-                        route, event.value, key=event.key, time=event.time, parents=[event]
-                    )
-        if must_wait:
-            await self._committer.wait_for_outputs()
+                    await publisher.apublish(route, event.value, key=event.key, time=event.time, parents=[event])
+        await self._durable.wait_for_outputs(latest, at_broker=False)
 
     def written(self) -> None:
         """Let the outboxes send the rows that `stage` has returned."""

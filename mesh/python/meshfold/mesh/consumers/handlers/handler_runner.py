@@ -39,6 +39,7 @@ from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.protocol.consumers import CommandResult, ConsumerCommand, ConsumerKind, TaskProgress
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store import Position
+from meshfold.mesh.store.attribution import HandlerOutputs
 
 __all__ = ("HandlerDefinition", "HandlerRunner", "Ticket", "handler_tasks")
 
@@ -160,8 +161,10 @@ class HandlerRunner(TaskRunner):
         route = definition.route
         self.definition = definition  # pyright: ignore[reportIncompatibleVariableOverride]
         self.checkpoints = checkpoints
+        self._outputs = HandlerOutputs(context.durable.attributions)
         self._state: HandlerState = HandlerState(
-            context, definition.name, route, checkpoints, lambda: self._inputs.found_position()
+            context, definition.name, route, checkpoints, lambda: self._inputs.found_position(),
+            lambda: self._outputs.take(is_calling=self._calls.is_calling),
         )
         self.counters = self._state.counters
         self.totals = Totals(definition.name.task, context.counters_of)
@@ -176,7 +179,7 @@ class HandlerRunner(TaskRunner):
         #: has the reading and the calls, so that both end before the last checkpoint
         self._working = scope.child("working")
         self._working.defer(self._inputs.close)
-        self._calls = self._create_calls(context, definition.spec)
+        self._calls: HandlerCalls[Ticket] = self._create_calls(context, definition.spec)
         self._reading: asyncio.Task[object] | None = None
         #: the numbers of the dead letters whose events wait for a call
         self._redriving: set[int] = set()
@@ -356,6 +359,9 @@ class HandlerRunner(TaskRunner):
 
     def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
         """See `CrashGuard.alone`."""
+        if self.definition.kind == "handler":
+            # A sink writes only to its peer.
+            self._outputs.begin_call()
         return self._guard.alone(event.id) if self._guard.is_careful else None
 
     def _finished(self, events: int) -> None:

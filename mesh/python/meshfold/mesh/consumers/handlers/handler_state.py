@@ -88,6 +88,7 @@ class HandlerState:
     """The state of one run, from the last checkpoint on.
 
     :param position: returns the offset of the present; None until the first event is found
+    :param outputs: returns the addresses on which the function may have published since the last time
     :raises WiringError: if the checkpoint is that of a pipeline or a queue
     :raises StoreDamaged: if it is not valid
     """
@@ -99,12 +100,14 @@ class HandlerState:
         route: Route[Any],
         checkpoints: Checkpoints,
         position: Callable[[], Position | None],
+        outputs: Callable[[], set[str]],
     ) -> None:
         saved = checkpoints.state.joined()
         self._context = context
         self._name = name
         self._checkpoints = checkpoints
         self._position = position
+        self._outputs = outputs
         try:
             self.head = HandlerHead.of(name, saved)
             self.offset = SavedOffset(saved)
@@ -191,7 +194,8 @@ class HandlerState:
         # 2. Wait for what the function has published.
         if self.may_have_published:
             self.may_have_published = False
-            await self._wait_for_outputs()
+            if addresses := self._outputs():
+                await self._wait_for_outputs(addresses)
 
         # 3. Store them in one write.
         await checkpoints.commit(parts, [], Origin.logical(checkpoints.origin_name, bytes(8)), 0)
@@ -224,13 +228,13 @@ class HandlerState:
             **self.commands.parts,
         }
 
-    async def _wait_for_outputs(self) -> None:
+    async def _wait_for_outputs(self, addresses: set[str]) -> None:
         scope = self._context.scope
         subject = f"outputs of {self._name.text}"
-        text = f"the offset of {self._name.work} is not saved, because what this node has published is not stored yet"
+        text = f"the offset of {self._name.work} is not saved, because what it may have published is not stored yet"
         timer = scope.call_later(OUTPUTS_S, lambda: scope.report(subject, text))
         try:
-            await self._context.durable.wait_for_outputs(at_broker=not self._checkpoints.is_local)
+            await self._context.durable.wait_for_outputs(addresses, at_broker=not self._checkpoints.is_local)
         finally:
             timer.cancel()
             scope.clear(subject)

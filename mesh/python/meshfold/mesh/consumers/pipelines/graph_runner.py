@@ -268,7 +268,9 @@ class GraphRunner(TaskRunner):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S):
                 if self.checkpoints.is_local:
-                    await self._context.durable.committer.wait_for_outputs()
+                    await self._context.durable.committer.wait_for_outputs(
+                        lambda route: any(own.addr.covers(route.addr) for own in self.spec.inputs)
+                    )
                 await self.inputs.drain()
         if self._commit_at is not None or self.state.has_outputs or self.inputs.has_moved:
             await self.commit()

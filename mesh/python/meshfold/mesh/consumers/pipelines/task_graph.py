@@ -141,7 +141,7 @@ class TaskGraph:
         #: the mean size of an event in the last commit that had some, by route
         self._event_bytes = dict.fromkeys(spec.outputs, UNKNOWN_EVENT_BYTES)
         self._delays_s = {
-            route: to_seconds(route.delay or 0, "delay") if route.has_history else 0.0
+            route: to_seconds(route.delay or 0, "delay") if route.is_durable else 0.0
             for route in spec.outputs
         }
         self._clock.step()

@@ -1,0 +1,95 @@
+"""What a checkpoint waits for, and what happens to the outputs after it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Sequence
+
+import meshfold as mf
+import pytest
+from meshfold.connectors import Setup
+from meshfold.testing import SimulatedMesh
+
+NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
+COPIES = mf.route("worker/line/copies", int, keep="1d")
+SLOW = mf.route("worker/line/slow", int, keep="1d", delay="60s")
+LAST = mf.route("worker/line/last", int, latest=True)
+
+
+class Peer:
+    async def open(self, setup: Setup) -> None:
+        pass
+
+    async def write(self, events: Sequence[mf.Event[int]], position: bytes) -> None:
+        await asyncio.sleep(1)
+
+    async def close(self) -> None:
+        pass
+
+
+@pytest.mark.parametrize("kind", ["handler", "sink", "pipeline"])
+async def test_a_checkpoint_does_not_wait_for_the_routes_of_others(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    feed, worker = await simulated_mesh.start("feed", "worker")
+    slow = await worker.share(SLOW).ready()
+
+    async def copy(number: int) -> None:
+        await asyncio.sleep(1)
+        await worker.publish(COPIES, number)
+
+    if kind == "handler":
+        worker.on(NUMBERS)(copy)
+    elif kind == "sink":
+        worker.sink("peer", Peer(), of=NUMBERS)
+    else:
+        worker.pipe(NUMBERS).map(abs).into(LAST)
+    await simulated_mesh.advance(3)
+    worker.graph.publish(SLOW, 1)
+    stored = feed.publish(NUMBERS, 1, until="stored")
+    await simulated_mesh.advance(0.5)
+    await worker.publish(SLOW, 2)
+    await stored
+    await simulated_mesh.advance(3)
+    assert slow.counters["pending"] == 2
+
+
+@pytest.mark.parametrize("way", ["node", "graph", "thread"])
+async def test_a_checkpoint_waits_for_what_its_handler_has_published(
+    simulated_mesh: SimulatedMesh, way: str
+) -> None:
+    feed, worker = await simulated_mesh.start("feed", "worker")
+    await worker.share(SLOW).ready()
+
+    @worker.on(NUMBERS)
+    def copy(number: int) -> None:
+        if way == "node":
+            worker.publish(SLOW, number)
+        elif way == "graph":
+            worker.graph.publish(SLOW, number)
+        else:
+            thread = threading.Thread(target=worker.publish, args=(SLOW, number))
+            thread.start()
+            thread.join()
+
+    await feed.publish(NUMBERS, 7, until="stored")
+    simulated_mesh.kill("worker")
+    await simulated_mesh.restart("worker")
+    await simulated_mesh.advance(3)
+    assert [event.value for event in await feed.history(SLOW)] == [7]
+
+
+async def test_a_crash_loses_no_latest_value_with_a_delay(simulated_mesh: SimulatedMesh) -> None:
+    last = LAST.with_options(latest=True, delay="10s")
+
+    async def copying(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(NUMBERS).map(abs).into(last)
+
+    feed, _ = await simulated_mesh.start("feed", ("worker", copying))
+    await feed.publish(NUMBERS, 7, until="stored")
+    await simulated_mesh.advance(5)
+    simulated_mesh.kill("worker")
+    await simulated_mesh.restart("worker")
+    feed.read(last)
+    assert (await simulated_mesh.until(lambda: feed.graph.latest(last))).value == 7
