@@ -32,7 +32,12 @@ class Peer:
 async def test_a_checkpoint_does_not_wait_for_the_routes_of_others(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
-    feed, worker = await simulated_mesh.start("feed", "worker")
+    async def measuring(node: mf.Node, stop: asyncio.Event) -> None:
+        for number in range(20):
+            await node.publish(SLOW, number)
+            await asyncio.sleep(0.5)
+
+    feed, worker = await simulated_mesh.start("feed", ("worker", measuring))
     slow = await worker.share(SLOW).ready()
 
     async def copy(number: int) -> None:
@@ -47,12 +52,9 @@ async def test_a_checkpoint_does_not_wait_for_the_routes_of_others(
         worker.pipe(NUMBERS).map(abs).into(LAST)
     await simulated_mesh.advance(3)
     worker.graph.publish(SLOW, 1)
-    stored = feed.publish(NUMBERS, 1, until="stored")
-    await simulated_mesh.advance(0.5)
-    await worker.publish(SLOW, 2)
-    await stored
+    await feed.publish(NUMBERS, 1, until="stored")
     await simulated_mesh.advance(3)
-    assert slow.counters["pending"] == 2
+    assert slow.counters["pending"] == slow.counters["offered"] > 10
 
 
 @pytest.mark.parametrize("way", ["node", "graph", "thread"])
@@ -93,3 +95,22 @@ async def test_a_crash_loses_no_latest_value_with_a_delay(simulated_mesh: Simula
     await simulated_mesh.restart("worker")
     feed.read(last)
     assert (await simulated_mesh.until(lambda: feed.graph.latest(last))).value == 7
+
+
+async def test_the_results_of_a_consumer_that_is_closed_offline_are_sent(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    own = mf.route("worker/line/own", int, keep="1d")
+    copies: list[int] = []
+    feed, worker = await simulated_mesh.start("feed", "worker")
+    feed.on(COPIES, name="copies")(copies.append)
+    for number in (1, 2):
+        consumer = await worker.pipe(own).map(abs).into(COPIES).ready()
+        cut = simulated_mesh.cut("worker")
+        await simulated_mesh.advance(20)
+        await worker.publish(own, number, until="stored")
+        await consumer.close()
+        await simulated_mesh.advance(5)
+        cut.end()
+        await simulated_mesh.until(lambda: copies[-1:] == [number])  # noqa: B023 - it is called at once
+    assert copies == [1, 2]

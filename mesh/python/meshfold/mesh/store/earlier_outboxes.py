@@ -5,7 +5,7 @@ are noted on the disk, and all that a replica stores.
 
 Invariants
 - A route is noted before its first event is written.
-- An outbox has one writer at a time: this one, until the program shares the route.
+- An outbox has one writer at a time: this one, until the program shares the route or declares the consumer, and after that consumer is closed.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ from meshfold.mesh.store.writer import IDLE_S, RouteWriter
 __all__ = ("EarlierOutboxes",)
 
 _PREFIX: Final = "shared/"
+#: Seconds before an outbox that was taken back is opened. Most consumers are closed because their node ends.
+TAKE_BACK_S: Final = 1.0
 
 
 class _NotedRoute(msgspec.Struct):
@@ -62,7 +64,7 @@ class EarlierOutboxes:
         self._log = log
         self._committer = committer
         #: by the name of the outbox: the routes that this run has shared, the scopes of those that are kept here, and those with unconfirmed rows
-        self._shared: set[str] = set()
+        self._shared: dict[str, _NotedRoute] = {}
         self._kept: dict[str, Scope] = {}
         self._unconfirmed: set[str] = set()
         #: held while the mark is written, which several routes may want at once
@@ -82,15 +84,20 @@ class EarlierOutboxes:
             await load_rows(rows, noted.retention)
             outboxes.offer(rows)
         for noted in routes:
-            if noted.name not in self._shared:
-                scope = self._kept[noted.name] = self._scope.child(noted.name)
-                self._unconfirmed.add(noted.name)
-                scope.defer(partial(self._unconfirmed.discard, noted.name))
-                scope.retrying("outbox", partial(self._keep, scope, noted))
+            if noted.name not in self._shared and noted.name not in self._kept:
+                self._start_keeping(noted, 0.0)
         outboxes.finish_loading()
 
-    async def _keep(self, scope: Scope, noted: _NotedRoute) -> None:
+    def _start_keeping(self, noted: _NotedRoute, after_s: float) -> None:
+        scope = self._kept[noted.name] = self._scope.child(noted.name)
+        self._unconfirmed.add(noted.name)
+        scope.defer(partial(self._unconfirmed.discard, noted.name))
+        scope.retrying("outbox", partial(self._keep, scope, noted, after_s))
+
+    async def _keep(self, scope: Scope, noted: _NotedRoute, after_s: float) -> None:
         """A writer declares its route, which the program may have given up. So one runs only while the store lacks rows."""
+        if after_s:
+            await asyncio.sleep(after_s)
         has_rows = True
         while has_rows:
             sending = scope.child("sending")
@@ -142,16 +149,6 @@ class EarlierOutboxes:
 
         :param output: the name of the outbox, if it has the output of a consumer
         """
-        name = output or route.address
-        self._shared.add(name)
-        if (scope := self._kept.pop(name, None)) is not None:
-            await scope.close()
-        if options.token is None:
-            await self._note(route, options, output)
-
-    async def _note(self, route: Route[Any], options: ShareOptions, output: str) -> None:
-        store = self._committer.store
-        key = _PREFIX + (output or route.address)
         noted = _NotedRoute(
             route.address,
             route.schema.description,
@@ -162,6 +159,20 @@ class EarlierOutboxes:
             options.outbox_bytes,
             output,
         )
+        self._shared[noted.name] = noted
+        if (scope := self._kept.pop(noted.name, None)) is not None:
+            await scope.close()
+        if options.token is None:
+            await self._note(noted)
+
+    def take_back(self, name: str) -> None:
+        """Send the rest of an outbox whose writer has ended. Do nothing if it was not handed over."""
+        if (noted := self._shared.pop(name, None)) is not None and not self._scope.closing:
+            self._start_keeping(noted, TAKE_BACK_S)
+
+    async def _note(self, noted: _NotedRoute) -> None:
+        store = self._committer.store
+        key = _PREFIX + noted.name
         note = msgspec.msgpack.encode(noted)
         if await store.note(key) != note:
             mark = self._me.store.restart_state.outboxes_path

@@ -128,7 +128,9 @@ class Outputs:
                 try:
                     publisher.try_publish(route, event.value, key=event.key, time=event.time, parents=[event])
                 except WouldBlock:
-                    await publisher.apublish(route, event.value, key=event.key, time=event.time, parents=[event])
+                    await publisher.apublish(
+                        route, event.value, key=event.key, time=event.time, parents=[event]
+                    )
         await self._durable.wait_for_outputs(latest, at_broker=False)
 
     def written(self) -> None:
@@ -149,7 +151,7 @@ class Outputs:
                 raise error.with_traceback(None)
 
     async def _send_briefly(self) -> None:
-        """The next run sends what takes longer."""
+        """What takes longer is sent after the close."""
         if self._log.reachable and self._log.policy_sync.hears_voters:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(CLOSE_S):
@@ -157,13 +159,14 @@ class Outputs:
                         await writer.outbox.until(partial(_is_sent, writer))
 
     async def _save(self) -> None:
-        """Write the rest to the disk."""
+        """Write the rest to the disk, and let the node send it."""
         for writer in self.writers.values():
             if writer in self._committer.outputs:
                 if writer.outbox.written < writer.outbox.last:
                     await self._committer.commit()
                 self._committer.remove_output(writer)
                 await writer.save()
+            self._earlier.take_back(writer.outbox.rows.name)
 
 
 def _is_sent(writer: RouteWriter) -> bool:
