@@ -152,6 +152,7 @@ class GraphDefinition(TaskDefinition):
                 await inputs.live.start(
                     context, scope, self.live_inputs, streams, lambda: inputs.reader.read_until_s
                 )
+            inputs.start(scope)
             steps = StepRunner(
                 context.scope, context.turns, graph, inputs, self._judge_trial(head, checkpoints)
             )

@@ -51,6 +51,8 @@ class LiveInputs:
         self.pieces = deque[Piece]()
         #: called when there is a new piece
         self.on_arrival: Callable[[], object] = int
+        #: how many of them come before the next durable events
+        self.turn = 0
         self._room = asyncio.Event()
         self._read_ns: int | None = None
         #: by route and key: the last piece with a latest value
@@ -85,6 +87,11 @@ class LiveInputs:
                 if context.log.policy_sync.hears_voters:
                     with contextlib.suppress(TransportTimeout):
                         await reader.ready(LOAD_S)
+        self.begin_turn()
+
+    def begin_turn(self) -> None:
+        """Let the pieces that wait now come before the next durable events. Later ones come after those."""
+        self.turn = len(self.pieces)
 
     async def _collect(self, stream: EventStream[Any]) -> None:
         while True:
@@ -127,4 +134,6 @@ class LiveInputs:
                 del self._latest[event.route, event.key]
         if count < piece.size:
             self.pieces.appendleft(replace(piece, events=piece.events[count:]))
+        else:
+            self.turn -= 1
         self._room.set()

@@ -2,6 +2,8 @@
 
 Invariant: the saved position has exactly the events that are done. So a commit can happen after any event, and a successor need not get the
 same batches.
+
+Live and durable inputs take turns: the live pieces that wait when a batch is read come before it, and later ones after it.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from meshfold.core import Event
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.consumers.batch_decoder import DecodedBatch
 from meshfold.mesh.consumers.checkpoints.records import FRAME_BYTES
@@ -142,13 +145,13 @@ class TaskInputs(ABC):
         if dead.is_full:
             await asyncio.sleep(FULL_S)
             return None
-        if self._in_hand is None:
-            if self.live.pieces:
-                self._is_live = True
-                return self.live.pieces[0]
+        if self._in_hand is None and not self.live.turn:
             if (piece := self._piece_between_batches()) is not None:
                 return piece
             await (self._poll_until_live() if self._graph.spec.live_inputs else self._poll())
+        if self.live.turn:
+            self._is_live = True
+            return self.live.pieces[0]
         if (in_hand := self._in_hand) is not None and in_hand.pieces is None:
             await self._decode(in_hand)
         return in_hand.pieces[0] if in_hand is not None and in_hand.pieces else None
@@ -159,22 +162,28 @@ class TaskInputs(ABC):
     def _piece_between_batches(self) -> Piece | None:
         return None
 
+    def start(self, scope: Scope) -> None:
+        """Start the background work, which ends with the scope."""
+        return
+
     async def _poll_until_live(self) -> None:
-        """Poll in this task, because no checkpoint may be taken between reading a batch and having it in hand."""
+        """Poll until there is a live piece, and begin their turn. A poll that need not wait is not interrupted."""
         loop = asyncio.get_running_loop()
 
         def interrupt() -> None:
             self.live.on_arrival = int
-            timeout.reschedule(loop.time())
+            if not timeout.expired():
+                timeout.reschedule(loop.time())
 
         try:
-            async with asyncio.timeout(None) as timeout:
+            async with asyncio.timeout(0 if self.live.pieces else None) as timeout:
                 self.live.on_arrival = interrupt
                 await self._poll()
         except TimeoutError:
             return
         finally:
             self.live.on_arrival = int
+            self.live.begin_turn()
 
     def _begin(self, in_hand: BatchInHand, decoded: DecodedBatch, *, counts_all: bool = True) -> None:
         """Account for the batch in hand, and let its pieces follow.
@@ -211,6 +220,7 @@ class TaskInputs(ABC):
             self._advance(self._in_hand, count)
         else:
             self._done_between_batches()
+            self.live.begin_turn()
 
     def _done_between_batches(self) -> None:
         return

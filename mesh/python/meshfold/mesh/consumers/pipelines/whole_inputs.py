@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final
 
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.base.polling import poll_until
 from meshfold.mesh.consumers.batch_decoder import BatchDecoder
 from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph
@@ -35,6 +37,10 @@ class WholeInputs(TaskInputs):
         self._log = context.log
         self._decoder = BatchDecoder(context.log, graph.spec.inputs, context.records.refusals.reject)
         self._saved_mark = self._mark()
+        #: with live inputs: set while the background task is to poll, and when it has or a live piece has come
+        self._wants_poll = asyncio.Event()
+        self._has_news = asyncio.Event()
+        self._error: MeshfoldError | None = None
 
     @property
     def caught_up(self) -> bool:
@@ -67,6 +73,34 @@ class WholeInputs(TaskInputs):
 
     def _position_before(self, in_hand: BatchInHand, read: Position) -> Position:
         return read.before(in_hand.anchor, in_hand.batch.source, *in_hand.unfinished)
+
+    def start(self, scope: Scope) -> None:
+        """With live inputs, poll in the background. A poll may need the broker or a voter, so frequent interruptions would starve it."""
+        if self._graph.spec.live_inputs:
+            self.live.on_arrival = self._has_news.set
+            scope.spawn("reading the durable inputs", self._poll_on_request())
+
+    async def _poll_on_request(self) -> None:
+        while True:
+            await self._wants_poll.wait()
+            try:
+                await self._poll()
+            except MeshfoldError as error:
+                self._error = error
+            if self._in_hand is not None:
+                self.live.begin_turn()
+            self._wants_poll.clear()
+            self._has_news.set()
+
+    async def _poll_until_live(self) -> None:
+        if self._error is None:
+            self._has_news.clear()
+            self._wants_poll.set()
+            await (asyncio.sleep(0) if self.live.pieces else self._has_news.wait())
+        if self._error is not None:
+            raise self._error
+        if self._in_hand is None:
+            self.live.begin_turn()
 
     async def _poll(self) -> None:
         follower = self._follower
