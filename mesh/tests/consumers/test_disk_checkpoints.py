@@ -6,12 +6,14 @@ import asyncio
 import itertools
 import random
 import shutil
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import meshfold as mf
 import pytest
+from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold.mesh.store.local_store import LocalStore
 from meshfold.mesh.store.row_log import Row
 from meshfold.testing import SimulatedMesh
@@ -110,3 +112,28 @@ async def test_the_state_is_encrypted(simulated_mesh: SimulatedMesh) -> None:
     await simulated_mesh.stop("worker")
     files = [path for path in simulated_mesh.folder("worker").rglob("*") if path.is_file()]
     assert not any(b"confidential" in path.read_bytes() for path in files)
+
+
+async def test_a_restore_that_is_cancelled_closes_its_graph(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker = await simulated_mesh.start("worker")
+    graphs: list[mf.Graph] = []
+    closed: list[mf.Graph] = []
+    close = TaskGraph.close
+
+    def build(graph: mf.Graph) -> None:
+        graphs.append(graph)
+        if len(graphs) > 1:
+            time.sleep(5)
+        graph.pipe(NUMBERS).scan(mf.sum_()).into(SUMS)
+
+    def record(task: TaskGraph) -> None:
+        closed.append(task.graph)
+        close(task)
+
+    monkeypatch.setattr(TaskGraph, "close", record)
+    consumer = worker.pipeline("sums")(build)
+    await simulated_mesh.until(lambda: len(graphs) > 1)
+    await consumer.close()
+    await simulated_mesh.until(lambda: graphs[-1] in closed)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -40,6 +41,18 @@ class _EndedRun(NamedTuple):
     was_slow: bool = False
     #: why the step after that checkpoint could not be committed
     error: str = ""
+
+
+async def _restore(create: Callable[[], TaskGraph]) -> TaskGraph:
+    """Installing operators and restoring their state may take longer than a lease lasts, so a thread does it."""
+    restored = Future[TaskGraph]()
+    try:
+        await asyncio.to_thread(lambda: restored.set_result(create()))
+    except asyncio.CancelledError:
+        # The thread continues.
+        restored.add_done_callback(lambda _: restored.result().close())
+        raise
+    return restored.result()
 
 
 async def _start(graph: TaskGraph, steps: StepRunner, scope: Scope) -> None:
@@ -133,15 +146,8 @@ class GraphDefinition(TaskDefinition):
         """See `TaskDefinition.open`."""
         spec = self._spec
         head = self._head(context, checkpoints)
-        # Installing operators and restoring their state may take longer than a lease lasts.
-        graph = await asyncio.to_thread(
-            TaskGraph,
-            spec,
-            head,
-            checkpoints,
-            context.me.clock.physical,
-            context.records.problems,
-        )
+        clock = context.me.clock.physical
+        graph = await _restore(partial(TaskGraph, spec, head, checkpoints, clock, context.records.problems))
         async with (
             _closing(graph),
             contextlib.aclosing(self._follow(context, checkpoints, graph)) as inputs,

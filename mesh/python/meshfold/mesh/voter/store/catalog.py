@@ -87,7 +87,7 @@ class TaskRecord(msgspec.Struct, frozen=True):
     #: of its outputs
     producer: bytes
     progress: TaskProgress
-    #: whether its consumer no longer has it. The record stays, so that a late report does not bring it back
+    #: whether its consumer no longer has it, or it has never run. The record stays, so that a late report does not bring it back
     is_removed: bool = False
 
     @property

@@ -9,14 +9,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 import msgspec
 
 from meshfold.consensus import RaftLog
 from meshfold.core import Address
-from meshfold.core.errors import WiringError
+from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.audit_log import AuditLog
 from meshfold.mesh.member.authorization import require_action
@@ -172,21 +172,46 @@ class ConsumerRecords:
         require_work(self._book, sender, query.name, Action.OWN)
         values = await self._values(task_key(query.name, "", ""))
         async with self._changing_commands:
-            if (command := next(filter(None, map(self._command, values)), None)) is not None:
-                for task in query.tasks:
-                    await self._log.put(
-                        COMMANDS + task_key(query.name, "", task), msgspec.msgpack.encode(command)
-                    )
+            if (waiting := next(filter(self._command, values), None)) is not None:
+                command = msgspec.msgpack.encode(self._command(waiting))
+                keys = {task_key(query.name, "", task): task for task in query.tasks}
+                await self._add_placeholders(sender, _decode(values[waiting]), keys)
+                for key in keys:
+                    await self._log.put(COMMANDS + key, command)
             for key, value in values.items():
                 record = _decode(value)
-                if record.task not in query.tasks and not record.is_removed and record.token < query.token:
+                if record.task not in query.tasks and record.token < query.token:
                     await self._remove(key, record, query.token)
         return NOTHING
 
+    async def _add_placeholders(self, sender: Identity, like: TaskRecord, tasks: Mapping[str, str]) -> None:
+        """Give each task that has never run a record, so that its command counts towards a quota and can be forgotten.
+
+        :param tasks: their names by key
+        """
+        records = {
+            key: msgspec.structs.replace(
+                like,
+                task=task,
+                token=1,
+                node=sender.name,
+                node_id=sender.tag.hex(),
+                producer=b"",
+                is_removed=True,
+            )
+            for key, task in tasks.items()
+            if TASKS + key not in self._log.state.values
+        }
+        with self._quotas.reserved(*((f"consumer/{key}", record) for key, record in records.items())):
+            for key, record in records.items():
+                await self._log.put(TASKS + key, msgspec.msgpack.encode(record))
+
     async def _remove(self, key: str, record: TaskRecord, token: int) -> None:
-        removed = msgspec.structs.replace(record, token=token, is_removed=True)
-        await self._log.put(TASKS + key, msgspec.msgpack.encode(removed))
-        await self._log.delete(COMMANDS + key)
+        if not record.is_removed:
+            removed = msgspec.structs.replace(record, token=token, is_removed=True)
+            await self._log.put(TASKS + key, msgspec.msgpack.encode(removed))
+        if self._command(key) is not None:
+            await self._log.delete(COMMANDS + key)
 
     async def _move(self, sender: Identity, query: MoveTask) -> Nothing:
         name = query.task.name
@@ -208,8 +233,7 @@ class ConsumerRecords:
                 if (command := next(filter(None, map(self._command, earlier)), None)) is not None:
                     await self._log.put(COMMANDS + key, msgspec.msgpack.encode(command))
             for key, value in earlier.items():
-                if not (known := _decode(value)).is_removed:
-                    await self._remove(key, known, token if to_disk else 0)
+                await self._remove(key, _decode(value), token if to_disk else 0)
         return NOTHING
 
     def has_task(self, name: TaskName) -> bool:
@@ -272,15 +296,23 @@ class ConsumerRecords:
         self, sender: Identity, consumer: ConsumerName, action: str
     ) -> dict[str, TaskRecord]:
         """Return the tasks of a consumer by their keys, if the sender may change it."""
+        if not consumer.node:
+            require_consumer_control(self._book, sender, consumer.name, (), action, failover=True)
         values = await self._values(task_key(consumer.name, consumer.node, ""))
         records = {key: _decode(value) for key, value in values.items()}
+        fix = "`meshfold consumer ls` lists all"
+        unknown = WiringError(f"there is no consumer {consumer.name}", fix=fix, item=consumer.name)
         if not records:
-            fix = "`meshfold consumer ls` lists all"
-            raise WiringError(f"there is no consumer {consumer.name}", fix=fix, item=consumer.name)
+            raise unknown
         routes = sorted({route for record in records.values() for route in record.routes})
-        require_consumer_control(
-            self._book, sender, consumer.name, routes, action, failover=not consumer.node
-        )
+        try:
+            if consumer.node:
+                require_consumer_control(self._book, sender, consumer.name, routes, action, failover=False)
+        except GrantDenied:
+            if may_list_consumer(self._book, sender, consumer.name, routes):
+                raise
+            # The refusal would reveal that it exists, and what it reads.
+            raise unknown from None
         short = Address.parse(routes[0]).short if routes else ""
         self._audit.note(
             sender.name, f"{action} consumer", short, True, f"{consumer.name} {consumer.node}".strip()

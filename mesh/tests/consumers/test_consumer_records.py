@@ -1,0 +1,49 @@
+"""What the voters tell and store about consumers, if a member asks them directly."""
+
+from __future__ import annotations
+
+import pytest
+from meshfold.core.errors import MeshfoldError, TooLarge
+from meshfold.mesh.protocol.consumers import CONSUMER_FORGET, CONSUMER_TASKS, ConsumerName, SetTasks
+from meshfold.mesh.voter.store import record_quotas
+from meshfold.testing import SimulatedMesh
+from node_parts import parts_of
+from simulated_work import NUMBERS, Plant, doubling, singleton
+
+
+@pytest.mark.parametrize("node", ["", "w1"], ids=["failover", "disk"])
+async def test_a_refusal_does_not_reveal_that_a_consumer_exists(
+    simulated_mesh: SimulatedMesh, node: str
+) -> None:
+    mesh = simulated_mesh
+    worker, stranger = await mesh.start("w1", "stranger")
+    await worker.on(NUMBERS, name="sums", failover=not node)(abs).ready()
+    for grant in list(parts_of(stranger).me.grants):
+        await mesh.command(f"grant revoke {grant.hex()}")
+    await mesh.advance(3)
+    answers: list[str] = []
+    for name in ("sums", "none"):
+        with pytest.raises(MeshfoldError) as refused:
+            await stranger.query(CONSUMER_FORGET, ConsumerName(name, node))
+        answers.append(str(refused.value).replace(name, "NAME"))
+    assert answers[0] == answers[1] and NUMBERS.text not in answers[0]
+
+
+async def test_the_commands_of_announced_tasks_count_towards_the_quota(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    plant = await Plant.start(mesh)
+    await plant.workers(singleton(doubling()))
+    await mesh.advance(3)
+    await mesh.stop("w1")
+    await mesh.command("consumer reset sums --yes")
+    monkeypatch.setattr(record_quotas, "READERS_MAX", 20)
+
+    async def announce(first: int) -> None:
+        tasks = ["main", *map(str, range(first, first + 8))]
+        await plant.source.query(CONSUMER_TASKS, SetTasks("sums", tasks, 2**40))
+
+    await announce(0)
+    with pytest.raises(TooLarge, match="durable consumers"):
+        await announce(8)
