@@ -141,6 +141,7 @@ class RunsConnectors(Everyday):
         return self._declare(
             f"the sink {name}",
             lambda session: self._connectors(session).sink(sink, options, session.start_handler),
+            consumer=name,
         )
 
     def _connectors(self, session: Session) -> ConnectorRuns:

@@ -10,8 +10,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from meshfold.core.durations import Duration
 from meshfold.core.errors import WiringError
 from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.base.supervised import State
+from meshfold.mesh.consumers.consumer import Consumer, TaskStatus
 
 if TYPE_CHECKING:
     from meshfold.mesh.node.session import Session
@@ -30,10 +33,13 @@ class _StandIn:
         self._started: object = None
 
     def __getattr__(self, name: str) -> Any:
-        if self._started is not None:
-            return getattr(self._started, name)
-        if name.startswith("_"):
+        if self._started is None and name.startswith("_"):
             raise AttributeError(name)
+        return getattr(self._require_started(), name)
+
+    def _require_started(self) -> Any:
+        if self._started is not None:
+            return self._started
         raise WiringError(
             f"{self._what} is declared, but its node is not connected",
             fix="use it inside `async with node`",
@@ -46,6 +52,39 @@ class _StandIn:
 
     def __repr__(self) -> str:
         return f"<{self._what}, declared>" if self._started is None else repr(self._started)
+
+
+class _DeclaredConsumer(_StandIn, Consumer):
+    """The stand-in for a consumer. Only its name can be used before the node is entered."""
+
+    def __init__(self, name: str, what: str, start: Callable[[Session], object]) -> None:
+        super().__init__(what, start)
+        self.name = name
+
+    @property
+    def _consumer(self) -> Consumer:
+        return cast("Consumer", self._require_started())
+
+    @property
+    def state(self) -> State:
+        return self._consumer.state
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        return self._consumer.counters
+
+    @property
+    def running(self) -> tuple[str, ...]:
+        return self._consumer.running
+
+    def tasks(self) -> list[TaskStatus]:
+        return self._consumer.tasks()
+
+    def ready(self, timeout: Duration = 15.0) -> Reply[Any]:
+        return self._consumer.ready(timeout)
+
+    def close(self) -> Reply[None]:
+        return self._consumer.close()
 
 
 class Declares(ABC):
@@ -63,15 +102,18 @@ class Declares(ABC):
     def _reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
         """Run a coroutine in the node's event loop."""
 
-    def _declare(self, what: str, start: Callable[[Session], T]) -> T:
+    def _declare(self, what: str, start: Callable[[Session], T], *, consumer: str | None = None) -> T:
         """Return what `start` returns, or before the node is entered a stand-in for it.
 
         :param what: its name in messages
+        :param consumer: the name of the `Consumer` that `start` returns, if it does
         :raises WiringError: if the node has ended
         """
         if self._declarations is None:
             return start(self._running())
-        self._declarations.append(_StandIn(what, start))
+        self._declarations.append(
+            _StandIn(what, start) if consumer is None else _DeclaredConsumer(consumer, what, start)
+        )
         return cast("T", self._declarations[-1])
 
     def _start_declarations(self, session: Session) -> None:

@@ -196,4 +196,4 @@ class DeclaresWork(Everyday):
             start = partial(self._pipes_of(session).start_consumer, options) if host else None
             return session.failover.queues.declare(settings, start)
 
-        return self._declare(name, declare)
+        return self._declare(f"the queue {name}", declare, consumer=name)

@@ -218,7 +218,7 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
             is_shared = self._replica is not None and is_once(pipes)
             return self._run_once(session, what, start) if is_shared else start(pipes)
 
-        return self._declare(what, declare)
+        return self._declare(what, declare, consumer=what.removeprefix("the consumer "))
 
     def _pipes_of(self, session: Session) -> Pipes:
         with self._bridging:

@@ -37,10 +37,9 @@ class NodeEnds(NamedTuple):
             )
         operator = pipeline.install(self.graph)
         if not self.is_replica:
-            handle: Consumer = self.declare(
-                pipeline.label, lambda pipes: pipes.start_live(pipeline, operator)
+            return self.declare_once(
+                pipeline.label, lambda pipes: pipes.start_live(pipeline, operator), lambda _: False
             )
-            return handle
         operator.close()
         return self.declare_once(
             pipeline.label,

@@ -1,0 +1,27 @@
+"""The handles of consumers that are declared before their node is entered."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+from unittest.mock import AsyncMock
+
+import meshfold as mf
+import pytest
+from meshfold.core.errors import WiringError
+from meshfold.mesh.node.local import LocalMesh
+from simulated_work import NUMBERS, RESULTS, doubling
+
+
+async def test_they_are_consumers_and_have_their_names(mesh: LocalMesh) -> None:
+    node = mesh.node("hub")
+    sink = AsyncMock(spec=["open", "write", "close"])
+    consumers = [
+        node.pipe(NUMBERS).map(abs).into(RESULTS, name="copy"),
+        node.pipeline("double")(doubling()),
+        node.sink("table", cast("Any", sink), of=NUMBERS),
+        node.queue("mail", NUMBERS),
+    ]
+    assert all(isinstance(consumer, mf.Consumer) for consumer in consumers)
+    assert [consumer.name for consumer in consumers] == ["copy", "double", "table", "mail"]
+    with pytest.raises(WiringError, match="its node is not connected"):
+        consumers[0].ready()
