@@ -148,6 +148,8 @@ class GraphRunner(TaskRunner):
         if self._ended:
             raise self._over()
         self.state.advance()
+        if self.task.has_room():
+            self.check_room()
 
     @contextlib.asynccontextmanager
     async def changing(self) -> AsyncGenerator[None]:
