@@ -234,6 +234,9 @@ class Position(msgspec.Struct, array_like=True):
 
         It keeps the numbers that came from the outboxes of its node, because the broker may store their events after that time.
         """
+        if self.rows or self.ahead:
+            # A row has only milliseconds, so one that was stored right before that time would count as later.
+            since_ns += -since_ns % 10**6
         own = {
             source: msgspec.structs.replace(seen, is_skipped=True, unfinished=0)
             for source, seen in self.sources.items()
