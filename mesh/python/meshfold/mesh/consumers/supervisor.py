@@ -70,17 +70,25 @@ class TaskSupervisor(ABC):
     async def _run_from(self, checkpoints: Checkpoints) -> None:
         async with self.definition.open(self._context, checkpoints) as runner:
             self.runner = runner
+            started = asyncio.Event()
             try:
                 self._run_started(runner)
                 await self.registration.begin(runner)
-                await first_of(self.registration.apply_commands(runner), runner.run(), self._announce(runner))
+                await first_of(
+                    self.registration.apply_commands(runner), runner.run(), self._announce(runner, started)
+                )
+            except GrantDenied as error:
+                if not started.is_set():
+                    self._start_failed(error)
+                raise
             finally:
                 self.runner = None
                 self.registration.end()
                 self._run_ended(runner)
 
-    async def _announce(self, runner: TaskRunner) -> None:
+    async def _announce(self, runner: TaskRunner, started: asyncio.Event) -> None:
         await runner.wait_until_started()
+        started.set()
         self._started()
         await asyncio.Event().wait()
 
@@ -130,7 +138,7 @@ class TaskSupervisor(ABC):
         raise error
 
     def _start_failed(self, error: MeshfoldError) -> None:
-        """Called when an actor cannot start. The task is tried again."""
+        """Called when an actor cannot start, or the first events may not be read. The task is tried again."""
         return
 
     def _clear_old_problem(self) -> None:

@@ -16,7 +16,7 @@ from meshfold._native import with_payload
 from meshfold.core import Event, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import first_of
-from meshfold.core.errors import MeshfoldError
+from meshfold.core.errors import GrantDenied, MeshfoldError
 from meshfold.core.model.ids import parse_event_id
 from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold.mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
@@ -163,7 +163,11 @@ class HandlerRunner(TaskRunner):
         self.checkpoints = checkpoints
         self._outputs = HandlerOutputs(context.durable.attributions)
         self._state: HandlerState = HandlerState(
-            context, definition.name, route, checkpoints, lambda: self._inputs.found_position(),
+            context,
+            definition.name,
+            route,
+            checkpoints,
+            lambda: self._inputs.found_position(),
             lambda: self._outputs.take(is_calling=self._calls.is_calling),
         )
         self.counters = self._state.counters
@@ -261,11 +265,11 @@ class HandlerRunner(TaskRunner):
                     self._state.changed.set()
 
     async def _next(self) -> ReadBatch | None:
-        """A refusal does not end the run, because the calls and their retries would begin again."""
+        """A refusal does not end the run, because the calls and their retries would begin again. At its start it does, so that `ready` raises it."""
         try:
             read = await self._inputs.next()
         except MeshfoldError as error:
-            if not may_pass(error):
+            if not may_pass(error) or (isinstance(error, GrantDenied) and not self._has_started.is_set()):
                 raise
             self._working.report("reading", f"{self.definition.route.text} is not read: {error}")
             await asyncio.sleep(REFUSED_S)
