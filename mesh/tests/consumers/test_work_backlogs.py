@@ -249,7 +249,7 @@ async def test_events_that_expire_while_the_work_is_off_are_counted_and_shown(pl
     await plant.has([2, 8])
     await mesh.advance(3)
     assert (await mesh.command("consumer ls --json")).json["consumers"][0]["missed"] == 2
-    assert "expired or were lost before sums/main" in (await mesh.command("status")).out
+    assert "expired or were lost before sums had read them" in (await mesh.command("status")).out
 
 
 async def test_a_skip_counts_what_it_leaves_out(plant: Plant) -> None:

@@ -57,7 +57,8 @@ async def test_a_singleton_is_found_by_its_name_and_its_failures_outlast_a_takeo
         await eventually(lambda: parts_of(a).failover.task_rows()[0].counters["failed"])
         await first.close()
         await eventually(lambda: second.running)
-        assert "ratio/main: 1 exceptions" in await found_at(b, ProblemKind.TASKS)
+        await eventually(lambda: second.counters["failed"] >= 4)
+        assert "ratio" in await found_at(b, ProblemKind.DEAD_LETTERS)
 
 
 async def test_the_command_does_not_publish_on_a_durable_route(mesh: LocalMesh) -> None:
