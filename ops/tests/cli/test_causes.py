@@ -36,7 +36,7 @@ async def test_a_producer_that_is_no_member_is_not_called_a_node() -> None:
 
     graph = Graph()
     tree = await LineageWalk(graph, {}, bytes.hex, ask).walk(graph.publish(alarm, 1).id)
-    assert f"of producer {graph.producer.hex()} (an unknown node or consumer)" in next(cause_lines(tree))
+    assert f"of producer {graph.producer.hex()} (its name is not known here)" in next(cause_lines(tree))
 
 
 async def test_a_large_window_costs_few_queries_and_hides_no_other_route() -> None:

@@ -51,7 +51,7 @@ class RouteRow(Record, frozen=True, kw_only=True):
 class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     """What one reader has got of one incarnation of a producer: `offered = delivered + dropped + pending + unexplained`.
 
-    A reader that has heard no producer has one row, in which `producer` and `incarnation` are empty.
+    A reader that has heard no producer has one row, in which `producer` and `incarnation` are empty. So has a consumer of a route with placeholders.
     """
 
     route: Name

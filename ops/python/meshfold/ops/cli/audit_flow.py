@@ -69,7 +69,7 @@ def _flow_line(row: FlowRow, *, one_of_several: bool) -> str:
     return (
         _equation(row, refetched_text(row), row.pending)
         + (f"  unknown tail (up to {row.unknown_tail}, or more if cut off)" if row.unknown_tail else "")
-        + ("" if row.incarnation else "  has heard no producer")
+        + ("" if row.incarnation or row.offered else "  has heard no producer")
         + _task(row)
         + (_life(row) if row.incarnation and one_of_several else "")
         + (f"  reads the store {behind_text(row)}" if behind_text(row) else "")

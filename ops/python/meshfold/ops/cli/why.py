@@ -92,7 +92,7 @@ def event_line(tree: Cause | Effect) -> str:
     by = f" by {tree.operator}" if tree.operator else ""
     place = f"on {tree.node or 'a node'}"
     if re.fullmatch("[0-9a-f]{16}", tree.node):
-        place = f"of producer {tree.node} (an unknown node or consumer)"
+        place = f"of producer {tree.node} (its name is not known here)"
     if tree.task is not None:
         place = f"in consumer {tree.task} {place}"
     return f"{tree.route or 'an event'} {place}{by}{_clock(tree.time)}  {tree.event}"
