@@ -214,6 +214,7 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "query",
         "queue cancel",
         "queue purge",
+        "consumer cancel",
         "consumer discard",
         "consumer forget",
         "consumer ls",

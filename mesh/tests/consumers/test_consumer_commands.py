@@ -128,7 +128,7 @@ async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_s
     assert await job.listed() == IDLE
     assert (await job.command("show")).json["consumers"][0]["counters"]["skipped"] == 3
     await mesh.stop("worker")
-    await job.command("forget")
+    await job.command("forget --yes")
     assert "no consumer" in (await mesh.command("consumer ls")).out
 
 

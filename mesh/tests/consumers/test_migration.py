@@ -57,7 +57,7 @@ async def test_a_rolling_deploy_and_its_rollback_repeat_no_result(plant: Plant) 
     await plant.deploy(AT_BROKER, "w2")
     await plant.store([20])
     await plant.has([100, 120])
-    assert "`meshfold consumer forget sums --node w1`" in await problems(plant)
+    assert "`meshfold consumer forget sums --node w1 --yes`" in await problems(plant)
     await plant.deploy(AT_BROKER, "w1")
     await mesh.advance(3)
     mesh.kill("w1")
@@ -85,6 +85,10 @@ async def test_a_rolling_deploy_and_its_rollback_repeat_no_result(plant: Plant) 
     assert await journal_bytes(plant) < kept_bytes
     await plant.is_well()
     assert await listed(plant) == [("w1", False, 0), ("w2", False, 0)]
+    assert not (await mesh.status()).warnings
+    await mesh.restart("w1")
+    await mesh.advance(1)
+    assert "the results of sums are published more than once" in str((await mesh.status()).warnings)
 
 
 async def test_a_node_that_was_cut_off_during_the_move_does_not_run_it_too(plant: Plant) -> None:
@@ -106,7 +110,8 @@ async def test_a_node_that_was_cut_off_during_the_move_does_not_run_it_too(plant
     assert plant.results == [100, 120, 123]
 
     await plant.mesh.stop("w2")
-    await plant.mesh.command("consumer forget sums --node w2")
+    assert "--yes" in (await plant.mesh.command("consumer forget sums --node w2", check=False)).err
+    await plant.mesh.command("consumer forget sums --node w2 --yes")
     await plant.has([100, 120, 123, 120, 123])
 
 

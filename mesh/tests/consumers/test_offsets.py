@@ -11,7 +11,13 @@ import msgspec
 import pytest
 from meshfold.core.errors import WiringError
 from meshfold.mesh.consumers.pipelines import live_inputs
-from meshfold.mesh.protocol.consumers import CONSUMER_REGISTER, RegisterTask, TaskProgress
+from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold.mesh.protocol.consumers import (
+    CONSUMER_REGISTER,
+    RegisterTask,
+    TaskProgress,
+)
+from meshfold.ops.lookup import consumer_warnings
 from meshfold.testing import SimulatedMesh
 
 NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
@@ -264,3 +270,25 @@ async def test_a_skip_leaves_out_exactly_the_own_events_that_were_stored(
         await worker.publish(OWN, 5, until="stored")
         await mesh.until(lambda: 5 in done)
     assert done == [1, 4, 5]
+
+
+async def test_a_command_for_a_node_that_is_cut_off_is_applied_when_it_returns_unless_it_is_cancelled(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    feed, _, sums = await start(mesh)
+    await feed.publish(NUMBERS, 100)
+    await mesh.advance(7)
+    with mesh.cut("worker"):
+        await mesh.command("consumer reset sums --yes")
+        assert "unreachable, reset pending" in (await mesh.command("consumer ls --node worker")).out
+        assert (await mesh.command("consumer cancel sums --json")).json["cancelled"] == "reset"
+        assert (await mesh.command("consumer cancel sums", check=False)).code == 1
+        await mesh.command("consumer rewind sums --yes")
+    await mesh.until(lambda: sums == [100, 100], 15)
+
+    await mesh.advance(6)
+    monkeypatch.setattr(consumer_warnings, "OVERDUE_MS", -1)
+    monkeypatch.setattr(GraphRunner, "seek", lambda *_: asyncio.Event().wait())
+    await mesh.command("consumer reset sums --yes")
+    assert "its reset has been pending" in str((await mesh.status()).warnings)

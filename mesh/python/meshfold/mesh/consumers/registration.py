@@ -15,7 +15,7 @@ from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import GrantDenied, MeshfoldError, NotLeader
 from meshfold.mesh.consumers.commands import AppliedCommands
 from meshfold.mesh.consumers.runner import RunContext, TaskRunner
-from meshfold.mesh.protocol.consumers import CONSUMER_REGISTER, ConsumerCommand, RegisterTask
+from meshfold.mesh.protocol.consumers import CONSUMER_REGISTER, OUTPUTS_MAX, ConsumerCommand, RegisterTask
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 
 __all__ = ("Registration",)
@@ -51,10 +51,12 @@ class Registration:
     async def begin(self, runner: TaskRunner) -> None:
         """Report a run from now on. In the first one, and under a new lease, wait a moment for a command."""
         self._runner = runner
-        if self._token != runner.checkpoints.token:
+        is_pending = self.command is not None and self.command.id != runner.commands.seek.id
+        if is_pending or self._token != runner.checkpoints.token:
             self._token = runner.checkpoints.token
-            # Another node may have applied it, and later ones.
+            # Another node may have applied it, and later ones. Or it was cancelled.
             self.command = None
+            self._reported = None
             self._was_answered.clear()
             if self._job is not None:
                 self._job.cancel()
@@ -83,6 +85,7 @@ class Registration:
         progress = msgspec.structs.replace(
             runner.progress(runner.saved_position()),
             caught_up=False,
+            outputs=sorted({route.addr.tag for route in task.outputs})[:OUTPUTS_MAX],
             command=AppliedCommands.of(runner.checkpoints.state.parts).seek,
         )
         encoded = msgspec.msgpack.encode(progress)
@@ -91,7 +94,9 @@ class Registration:
     async def _report_regularly(self) -> None:
         quiet_s = 0.0
         pause_s = SOON_S
+        policy_sync = self._context.log.policy_sync
         while True:
+            outages = policy_sync.outages
             request = self._request()
             if request is not None and (
                 request != self._reported or (self._runner and quiet_s >= QUIET_REPORT_S)
@@ -104,8 +109,14 @@ class Registration:
                     await asyncio.sleep(SOON_S)
                     continue
                 quiet_s = 0.0
-            await asyncio.sleep(pause_s)
-            quiet_s += pause_s
+            if self.command is not None:
+                # The voters refuse further commands until they learn that it was applied.
+                pause_s = SOON_S
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await policy_sync.wait_for_recovery(outages)
+            # The notice of a command may have been lost in an outage.
+            quiet_s += pause_s if policy_sync.outages == outages else QUIET_REPORT_S
             pause_s = REPORT_S
 
     async def report(self) -> None:

@@ -91,7 +91,9 @@ class PolicySync:
         self.subscriptions: list[Subscribed] = []
         #: set, and cleared at once, when `is_online` may have become true
         self._may_be_online = asyncio.Event()
-        connection.transport.on_event(lambda event: self._wake_waiting())
+        #: grows whenever the node may have missed messages of the voters
+        self.outages = 0
+        connection.transport.on_event(lambda event: self._on_connection_change())
 
     def on_policy(self, listener: Callable[[PolicyRecord], None]) -> None:
         """Call `listener` with each newer policy, after it was applied here."""
@@ -221,6 +223,7 @@ class PolicySync:
         """
         policy = self._trust.policy
         was_stalled = not self.may_send(GRACE_MS_MIN)
+        self.outages += not self.may_send(POLICY_LATE_MS)
         confirms = confirms and self._trust.known_voters.in_term(self._me.clock.now_ms())
         newer = policy.take(raw, self._me.clock.mono_ms(), fresh=fresh, confirms=confirms)
         self.saved_keys.confirmed()
@@ -342,6 +345,15 @@ class PolicySync:
         """Return when `is_online` is true."""
         while not self.is_online:
             await self._may_be_online.wait()
+
+    async def wait_for_recovery(self, outages: int) -> None:
+        """Return when `outages` has grown beyond a number, and the node hears the voters again."""
+        while self.outages == outages or not self.hears_voters:
+            await self._may_be_online.wait()
+
+    def _on_connection_change(self) -> None:
+        self.outages += not self._connection.transport.connected
+        self._wake_waiting()
 
     def _wake_waiting(self) -> None:
         self._may_be_online.set()

@@ -16,6 +16,7 @@ from meshfold.mesh.protocol.figures import Counts, ElectionName, Name, Text
 from meshfold.mesh.protocol.paging import Page
 
 __all__ = (
+    "CONSUMER_CANCEL",
     "CONSUMER_COMMAND",
     "CONSUMER_FORGET",
     "CONSUMER_LETTERS",
@@ -27,6 +28,7 @@ __all__ = (
     "CONSUMER_SYNC",
     "CONSUMER_TASKS",
     "LETTERS_SHOWN_MAX",
+    "OUTPUTS_MAX",
     "TASKS_SHOWN_MAX",
     "ChangeLetters",
     "ChangedLetters",
@@ -62,6 +64,7 @@ LETTERS_NAMED_MAX: Final = 1000
 #: Tasks in one `consumer_show`.
 TASKS_SHOWN_MAX: Final = 32
 INPUTS_MAX: Final = 64
+OUTPUTS_MAX: Final = 64
 
 ConsumerKind: TypeAlias = Literal["handler", "pipeline", "sink", "queue"]
 SeekAction: TypeAlias = Literal["skip", "rewind", "reset"]
@@ -97,6 +100,8 @@ class ConsumerCommand(Record, frozen=True):
     event: _Id = ""
     #: for a skip of all that is stored: how much that was
     stored: _Inputs = []
+    #: when the voters got it, as Unix time
+    at_ms: Count = 0
 
 
 class CommandResult(Record, frozen=True):
@@ -123,6 +128,10 @@ class TaskProgress(Record, frozen=True):
     caught_up: bool = False
     #: the last command in its checkpoint
     command: CommandResult = CommandResult()
+    #: in a report to the voters: the tags of the routes that it publishes on
+    outputs: Annotated[
+        list[Annotated[bytes, msgspec.Meta(max_length=8)]], msgspec.Meta(max_length=OUTPUTS_MAX)
+    ] = []
 
 
 class RegisterTask(ChangeRequest, frozen=True):
@@ -197,7 +206,7 @@ class TaskPage(Record, frozen=True):
 
 
 class ConsumerName(ChangeRequest, frozen=True):
-    """Names a consumer, as for the query `consumer_forget`."""
+    """Names a consumer, as for the queries `consumer_cancel` and `consumer_forget`."""
 
     name: ElectionName
     #: empty for the one with failover
@@ -361,6 +370,15 @@ CONSUMER_COMMAND: Final = Call(
     answered_by="leader",
     timeout_s=5.0,
     repeatable=False,
+    changes_mesh=True,
+)
+CONSUMER_CANCEL: Final = Call(
+    "consumer_cancel",
+    ConsumerName,
+    Nothing,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
     changes_mesh=True,
 )
 CONSUMER_FORGET: Final = Call(

@@ -58,6 +58,9 @@ class ProblemKind(StrEnum):
     IDLE_TASK = "idle_task"
     VERSIONS = "versions"
 
+    # This follows from the voters' records of consumers.
+    CONSUMERS = "consumers"
+
 
 #: Problems of one kind that a report lists. Those of routes tend to come by the thousand, and to have one cause.
 LISTED_MAX: Final = 64

@@ -11,6 +11,7 @@ from meshfold.core.errors import ConfigError
 from meshfold.core.model.ids import parse_event_id
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.protocol.consumers import (
+    CONSUMER_CANCEL,
     CONSUMER_FORGET,
     ChangedLetters,
     CommandResult,
@@ -55,7 +56,7 @@ def _table(rows: list[ConsumerRow]) -> list[str]:
         f"{'NAME':<{width}}  {'KIND':<8}  {'NODE':<{node_width}}  {'LAG':>8}  {'DEAD':>5}  {'MISSED':>6}  STATE"
     ]
     for label, row in zip(labels, rows, strict=True):
-        state = "running" if row.running else "stopped"
+        state = "running" if row.running else "stopped" if row.reachable else "unreachable"
         state += ", failover" if row.failover else ""
         state += f", {row.pending} pending" if row.pending else ""
         lag = "?" if row.lag is None else row.lag
@@ -151,6 +152,11 @@ def _change_letters(
     changed = call.run(work)
     done = "redriven" if action == "redrive" else "discarded"
     lines = [f"events {done}: {changed.events}"]
+    if action == "redrive" and changed.events:
+        lines = [
+            f"events queued for another attempt: {changed.events}",
+            f"those that fail can become dead letters again: see `meshfold consumer show {name}{node and ' --node '}{node}`",
+        ]
     if changed.unusable:
         lines.append(
             f"dead letters that stay: {changed.unusable}. They have no event or no payload, or this version cannot read it;"
@@ -164,7 +170,7 @@ def _change_letters(
 @app.command()
 @on_mesh
 def redrive(call: Invocation, name: Name, node: OfNode = "", event: Events = None) -> None:
-    """Deliver dead letters again; exit code 1 if one cannot be, or a named one is not there. The consumer must run.
+    """Queue dead letters for another attempt; exit code 1 if one cannot be, or a named one is not there. The consumer must run.
 
     Example: meshfold consumer redrive save
     """
@@ -198,7 +204,7 @@ def _seek(
     if refusal:
         line = f"{name} cannot {action}: {refusal}"
     elif not is_applied:
-        line = f"{name} will {action} as soon as it runs"
+        line = f"{name} will {action} as soon as it runs and reaches a voter; `meshfold consumer cancel` withdraws the command"
     else:
         line = f"{name} has done the {action}" + (
             f"; events left out: {skipped}" if action == "skip" and skipped is not None else ""
@@ -268,10 +274,32 @@ def reset(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> 
 
 @app.command()
 @on_mesh
-def forget(call: Invocation, name: Name, node: OfNode = "") -> None:
+def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
+    """Withdraw a pending skip, rewind or reset; exit code 1 if there is none. A task that has already received it still applies it.
+
+    Example: meshfold consumer cancel save
+    """
+
+    async def work(asking: Node) -> SeekAction | None:
+        tasks = await find_consumer(asking, name, node)
+        await asking.query(CONSUMER_CANCEL, consumer_of(tasks[0]))
+        return next((task.command.action for task in tasks if task.command is not None), None)
+
+    action = call.run(work)
+    line = f"the {action} of {name} is cancelled" if action else f"{name} has no pending command"
+    call.emit({"name": name, "cancelled": action}, lambda _: [line])
+    raise typer.Exit(ExitCode.HOLDS if action else ExitCode.DOES_NOT_HOLD)
+
+
+@app.command()
+@on_mesh
+def forget(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> None:
     """Remove a stopped consumer from the list, with its pending command. Its checkpoint stays, so it can still continue.
 
-    Example: meshfold consumer forget save
+    A node with failover that waits for this checkpoint stops waiting. It continues from the broker's copy, and without one as a new
+    consumer, by default at the first event. If there may be such a node, `--yes` is needed.
+
+    Example: meshfold consumer forget save --yes
     """
     from meshfold.mesh.member.work_names import TaskName
 
@@ -279,6 +307,11 @@ def forget(call: Invocation, name: Name, node: OfNode = "") -> None:
         tasks = await find_consumer(asking, name, node)
         if running := [row.node for row in await consumer_rows(asking, tasks) if row.running]:
             raise ConfigError(f"{name} runs on {running[0]}", fix="stop it first", item=name)
+        if any(task.may_fail_over and not task.failover for task in tasks):
+            confirm(
+                f"a node that waits for this checkpoint of {name} may begin at the first event, and repeat results",
+                yes=yes,
+            )
         await asking.query(CONSUMER_FORGET, consumer_of(tasks[0]))
         return [TaskName(name, task.task).journal.address for task in tasks if task.failover]
 

@@ -15,6 +15,7 @@ from meshfold.mesh.protocol.problem import Problem, lines_of
 from meshfold.ops.cli.ask_all import exit_code, unanswered
 from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.lookup.answers import require_answer
+from meshfold.ops.lookup.consumer_warnings import consumer_warnings
 from meshfold.ops.lookup.problems import problem_lines, problems_of
 
 if TYPE_CHECKING:
@@ -75,6 +76,9 @@ async def status_of(node: Node) -> Status:
     everyone, _ = await asyncio.gather(inspector.reports(), inspector.compare_clocks())
     reports = require_answer(everyone).answers
     problems = problems_of(node, everyone)
+    groups = groups_of(reports, inspector.voters)
+    if control_of(groups).leader is not None:
+        problems += await consumer_warnings(node, {report.name for report in reports.values()})
     return Status(
         mesh=node.admin.context.mesh,
         nodes=[
@@ -92,7 +96,7 @@ async def status_of(node: Node) -> Status:
             for report in reports.values()
         ],
         servers=len(node.admin.context.url.split(",")),
-        groups=groups_of(reports, inspector.voters),
+        groups=groups,
         problems=lines_of(problems, "error"),
         warnings=lines_of(problems, "warning"),
         findings=problems,

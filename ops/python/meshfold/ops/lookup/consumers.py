@@ -72,6 +72,8 @@ class ConsumerRow(msgspec.Struct, kw_only=True):
     failover: bool
     routes: list[str]
     running: bool
+    #: False if its node does not answer. It may be down, or cut off and still running the task
+    reachable: bool
     #: stored events that it has not finished, in a partition of whichever key; None if that is not known
     lag: int | None
     dead: int
@@ -127,15 +129,26 @@ async def show_task(node: Node, task: ListedTask, event: str = "") -> RunningTas
 
     :raises GrantDenied: if this node may not see them
     """
-    with contextlib.suppress(*_NOT_RUNNING):
-        query = ShowTasks([(task.name, task.task)], LETTERS_SHOWN_MAX, event)
+    return await _show_task(node, task, event, set())
+
+
+async def _show_task(node: Node, task: ListedTask, event: str, silent: set[str]) -> RunningTask | None:
+    query = ShowTasks([(task.name, task.task)], LETTERS_SHOWN_MAX, event)
+    try:
         answer = await node.query(CONSUMER_SHOW, query, node=task.node)
-        return next((shown for shown in answer.tasks if shown.failover == task.failover), None)
-    return None
+    except _NOT_RUNNING as error:
+        if _is_silence(error):
+            silent.add(task.node)
+        return None
+    return next((shown for shown in answer.tasks if shown.failover == task.failover), None)
 
 
-async def _running(node: Node, tasks: Sequence[ListedTask]) -> list[RunningTask | None]:
-    """Ask each node for its tasks."""
+def _is_silence(error: MeshfoldError) -> bool:
+    return isinstance(error, TransportTimeout)
+
+
+async def _running(node: Node, tasks: Sequence[ListedTask], silent: set[str]) -> list[RunningTask | None]:
+    """Ask each node for its tasks. Add those that do not answer to `silent`."""
     by_node: dict[str, list[tuple[str, str]]] = {}
     for task in tasks:
         by_node.setdefault(task.node, []).append((task.name, task.task))
@@ -143,13 +156,16 @@ async def _running(node: Node, tasks: Sequence[ListedTask]) -> list[RunningTask 
     turns = asyncio.Semaphore(AT_ONCE)
 
     async def ask(name: str, wanted: list[tuple[str, str]]) -> None:
-        with contextlib.suppress(MeshfoldError):
+        try:
             async with turns:
                 for start in range(0, len(wanted), TASKS_SHOWN_MAX):
                     with contextlib.suppress(NotLeader, GrantDenied):
                         query = ShowTasks(wanted[start : start + TASKS_SHOWN_MAX])
                         for shown in (await node.query(CONSUMER_SHOW, query, node=name)).tasks:
                             running[name, shown.name, shown.task, shown.failover] = shown
+        except MeshfoldError as error:
+            if _is_silence(error):
+                silent.add(name)
 
     await all_of(ask(name, wanted) for name, wanted in by_node.items())
     return [running.get((task.node, task.name, task.task, task.failover)) for task in tasks]
@@ -159,8 +175,11 @@ async def consumer_rows(
     node: Node, tasks: Sequence[ListedTask], *, letters: bool = False, event: str = ""
 ) -> list[ConsumerRow]:
     """Return a row for each task, with its newest numbers if it runs. With `letters` it raises as `show_task`."""
+    silent = set[str]()
     states = await (
-        all_of(show_task(node, task, event) for task in tasks) if letters else _running(node, tasks)
+        all_of(_show_task(node, task, event, silent) for task in tasks)
+        if letters
+        else _running(node, tasks, silent)
     )
     progress = [
         task.progress if state is None else state.progress for task, state in zip(tasks, states, strict=True)
@@ -174,6 +193,7 @@ async def consumer_rows(
             failover=task.failover,
             routes=[Address.parse(count.route).short for count in task.progress.inputs],
             running=state is not None,
+            reachable=state is not None or task.node not in silent,
             lag=_lag(task, own),
             dead=own.dead,
             missed=own.missed,

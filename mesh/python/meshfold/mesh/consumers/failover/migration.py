@@ -228,7 +228,7 @@ class MigrationToBroker(_Migration):
         self._report(
             f"for its checkpoint, which is on the disk of {nodes}",
             f"start {holders[0]} with failover. If it is gone for good, give up that checkpoint: "
-            f"`meshfold consumer forget {self._name} --node {holders[0]}`",
+            f"`meshfold consumer forget {self._name} --node {holders[0]} --yes`",
         )
         self._waits()
 
@@ -356,7 +356,8 @@ class MigrationToDisk(_Migration):
         AssignmentChange(self._roster.other_partitions or 0, 0).require_permission(self._main)
         self._report(
             f"for its checkpoint, while it still has failover on {', '.join(self._roster.active_nodes[:NAMED_MAX])}",
-            "deploy the same version there. If this is another consumer, give it another name",
+            "remove the consumer there, and keep it only on this node: without failover, each node that declares it processes every event. "
+            "If this is another consumer, give it another name",
         )
         self._waits()
         return False

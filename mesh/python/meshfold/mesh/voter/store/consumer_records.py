@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
@@ -30,6 +31,7 @@ from meshfold.mesh.member.work_names import (
 )
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.consumers import (
+    CONSUMER_CANCEL,
     CONSUMER_COMMAND,
     CONSUMER_FORGET,
     CONSUMER_LIST,
@@ -111,6 +113,7 @@ class ConsumerRecords:
         handlers.serve(CONSUMER_MOVE, self._move)
         handlers.serve(CONSUMER_LIST, self._list)
         handlers.serve(CONSUMER_COMMAND, self._submit)
+        handlers.serve(CONSUMER_CANCEL, self._cancel)
         handlers.serve(CONSUMER_FORGET, self._forget)
         handlers.serve(CONSUMER_PRODUCER, self._find_producer)
 
@@ -329,7 +332,7 @@ class ConsumerRecords:
                 if (waiting := self._command(key)) is not None and waiting.id != query.id:
                     raise WiringError(
                         f"the consumer {name} has not done its {waiting.action} yet",
-                        fix="start it first, or withdraw that command with `meshfold consumer forget`",
+                        fix="start it first, or withdraw that command with `meshfold consumer cancel`",
                         item=name,
                     )
             # Nothing is awaited, so all partitions get the same end of the inputs.
@@ -341,10 +344,18 @@ class ConsumerRecords:
     def _resolved(self, query: SubmitCommand, record: TaskRecord) -> ConsumerCommand:
         states = list(self._states(record))
         end_ns = max((state.newest.time_ns + 1 for _, state in states), default=0)
+        now_ms = time.time_ns() // 10**6
         if query.since_ns is not None and query.since_ns < end_ns:
-            return ConsumerCommand(query.id, query.action, query.since_ns, query.event)
+            return ConsumerCommand(query.id, query.action, query.since_ns, query.event, at_ms=now_ms)
         stored = [_count(route, state) for route, state in states]
-        return ConsumerCommand(query.id, query.action, end_ns, query.event, stored)
+        return ConsumerCommand(query.id, query.action, end_ns, query.event, stored, now_ms)
+
+    async def _cancel(self, sender: Identity, query: ConsumerName) -> Nothing:
+        records = await self._controlled(sender, query, "cancel the command of")
+        async with self._changing_commands:
+            for key in records:
+                await self._log.delete(COMMANDS + key)
+        return NOTHING
 
     async def _forget(self, sender: Identity, query: ConsumerName) -> Nothing:
         forgotten = await self._controlled(sender, query, "forget")
