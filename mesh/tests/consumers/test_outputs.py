@@ -57,7 +57,7 @@ async def test_a_checkpoint_does_not_wait_for_the_routes_of_others(
     assert slow.counters["pending"] == slow.counters["offered"] > 10
 
 
-@pytest.mark.parametrize("way", ["node", "graph", "thread"])
+@pytest.mark.parametrize("way", ["node", "node.graph", "thread"])
 async def test_a_checkpoint_waits_for_what_its_handler_has_published(
     simulated_mesh: SimulatedMesh, way: str
 ) -> None:
@@ -68,7 +68,7 @@ async def test_a_checkpoint_waits_for_what_its_handler_has_published(
     def copy(number: int) -> None:
         if way == "node":
             worker.publish(SLOW, number)
-        elif way == "graph":
+        elif way == "node.graph":
             worker.graph.publish(SLOW, number)
         else:
             thread = threading.Thread(target=worker.publish, args=(SLOW, number))
