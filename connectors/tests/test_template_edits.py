@@ -24,6 +24,7 @@ from meshfold.core.actors.actor import NativeActor
 from meshfold.core.actors.runtime.installed import installed_actors
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
+from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
 from running_gateway import running
 
 #: No timer with so many seconds ends during the test.
@@ -184,6 +185,10 @@ async def until_it_runs(gateway: Gateway, nodes: list[Node], file: Path) -> None
     assert {
         actor.name: actor.member.spec.config for actor in installed_actors(actors_graph(nodes[-1]))
     } == wanted
+    # The consumer delivers the initial events after it has started.
+    (runner,) = nodes[-1]._running().failover.consumers.runners()
+    assert isinstance(runner, GraphRunner)
+    await until(lambda: not runner.task.has_work())
     await until(lambda: not nodes[-1].graph.problems.open())
 
 
