@@ -15,6 +15,8 @@ from meshfold.connectors.conformance.peers import SinkPeer, SourcePeer
 from meshfold.core import Event, Route, route
 from meshfold.core.ports.connectors import Sink, Source
 from meshfold.mesh import Bridge, Consumer, LocalMesh, Node
+from meshfold.mesh.protocol.findings import findings
+from meshfold.mesh.protocol.problem import ProblemKind
 
 __all__ = ("NUMBERS", "RESULTS", "SLOW_S", "WAIT_S", "Bench", "declare", "run_trial", "until")
 
@@ -101,7 +103,9 @@ class Bench:
     @staticmethod
     async def problems(node: Node) -> str:
         """Return the problems of a node as `meshfold status` has them, one in each line."""
-        return "\n".join(problem.text for problem in (await node.report()).problems)
+        report = await node.report()
+        letters = [found for found in findings({node.name: report}) if found.kind == ProblemKind.DEAD_LETTERS]
+        return "\n".join(problem.text for problem in (*report.problems, *letters))
 
     async def until_problem(self, node: Node, text: str, *, is_there: bool = True) -> None:
         """Wait until a node has a problem with this text, or has none."""

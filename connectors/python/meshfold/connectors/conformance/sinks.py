@@ -91,6 +91,6 @@ class SinkConformance:
                 await asyncio.sleep(SLOW_S)
                 peer.resume()
                 await trial.check()
-                await trial.bench.until_problem(node, "has dead letters (1)", is_there=unfit is not None)
+                await trial.bench.until_problem(node, "has dead letters: 1", is_there=unfit is not None)
 
         run_trial(_Trial, test, peer, tmp_path, monkeypatch)
