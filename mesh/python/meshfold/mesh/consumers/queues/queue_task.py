@@ -189,6 +189,11 @@ class QueueTask(Task):
         """Note that the broker answers."""
         self._members.committed(self._now)
 
+    @property
+    def entering(self) -> int:
+        """The jobs that were read, and are not in the mailbox yet."""
+        return len(self._entering)
+
     def has_room(self) -> bool:
         """Whether all jobs that were read are in the mailbox."""
         return not self._entering

@@ -100,13 +100,13 @@ class QueueServer:
                 route=task.settings.jobs.text,
             )
         joined = task.join(query)
-        leased = task.lease(query)
+        leased = _lease_or_refill(runner, task, query)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(POLL_S):
                 while query.count and not leased.leases and not leased.schema:
                     await task.changed.wait()
                     runner.step()
-                    leased = task.lease(query)
+                    leased = _lease_or_refill(runner, task, query)
         if joined or leased.leases:
             await runner.commit()
         return leased
@@ -144,6 +144,19 @@ class QueueServer:
         after = task.purged
         await runner.commit()
         return QueuePurged(before, after, finished)
+
+
+def _lease_or_refill(runner: GraphRunner, task: QueueTask, query: LeaseQuery) -> Leased:
+    """An attempt to lease sets aside the jobs that have to wait. That makes room for the ones behind them."""
+    while True:
+        leased = task.lease(query)
+        if leased.leases or leased.schema or not query.count:
+            return leased
+        entering = task.entering
+        runner.step()
+        if task.entering == entering:
+            runner.check_room()
+            return leased
 
 
 async def _reaches_end(runner: GraphRunner) -> bool:
