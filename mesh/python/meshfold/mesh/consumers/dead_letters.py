@@ -117,6 +117,8 @@ class DeadLetters:
         #: the events in all letters, and in the shared ones
         self.events = 0
         self.shared_events = 0
+        #: called with each event that has used up its attempts, unless it has a letter already
+        self.on_failed: Callable[[Event[Any]], object] = id
         self._unsaved = _Changes()
         self._load(saved.get(_PART, b""))
         #: the size of the part in the last checkpoint
@@ -171,6 +173,11 @@ class DeadLetters:
         """Whether the task has to wait. Events that it has already taken can still be added."""
         return len(self._letters) >= DEAD_MAX or self._size_bytes >= self._bytes_max
 
+    @property
+    def has_reserve(self) -> bool:
+        """Whether it has room for another of the events that the task has already taken."""
+        return self._size_bytes < self._bytes_max * 5 // 4
+
     def gauges(self) -> dict[str, int]:
         """Return its values for `status` and the metrics."""
         return {"dead_letters": self.events, "dead_letters_full": int(self.is_full)}
@@ -196,6 +203,8 @@ class DeadLetters:
         is_shared: bool = False,
     ) -> None:
         """Keep an event with the description of its schema."""
+        if attempts and event.id not in self._by_id:
+            self.on_failed(event)
         fits = self._keeps_large_payloads or event.payload_size <= self._bytes_max // 4
         letter = self._new_letter(event.id, group, event.route.address, 1, attempts, reason)
         packed = pack_events([event if fits else redact(event)])

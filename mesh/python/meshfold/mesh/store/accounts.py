@@ -78,6 +78,13 @@ class Accounts:
                 self._forgotten(*oldest)
         return account
 
+    def count_dead_letter(self, producer: bytes, incarnation: bytes) -> None:
+        """Count a delivered event as a dead letter instead. Nothing happens if no event of that incarnation was delivered."""
+        account = self._accounts.get(_NOBODY if self._route.addr.placeholders else (producer, incarnation))
+        if account is not None and account.delivered:
+            account.delivered -= 1
+            account.dropped["dead_letter"] += 1
+
     def withdraw_pending(self) -> None:
         """Take back the offer of all pending events, because the reader continues elsewhere."""
         for account in self._accounts.values():

@@ -385,7 +385,7 @@ class HandlerRunner(TaskRunner):
         """Make dead letters of an event and of those that have waited, as far as the store has room."""
         if event is not None:
             self._given_up.append(event)
-        while self._given_up and not self.dead.is_full:
+        while self._given_up and self.dead.has_reserve:
             self._inputs.give_up(*self._given_up.popleft())
             self._finished(1)
 

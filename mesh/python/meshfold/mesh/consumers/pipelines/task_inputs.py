@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from meshfold.core import Event
 from meshfold.core.concurrency.scope import Scope
+from meshfold.core.model.ids import parse_event_id
 from meshfold.core.model.route_finder import RouteFinder
 from meshfold.mesh.consumers.batch_decoder import DecodedBatch
 from meshfold.mesh.consumers.checkpoints.records import FRAME_BYTES
@@ -90,6 +91,7 @@ class TaskInputs(ABC):
         self._redriven: _Redriven | None = None
         #: events without a key that are counted already
         self._unreadable = 0
+        graph.dead.on_failed = self._account_failure
 
     @property
     @abstractmethod
@@ -249,6 +251,16 @@ class TaskInputs(ABC):
         account.offered += usable
         account.delivered += usable
         accounts.rate.note(self._clock.mono_ns(), usable, None)
+
+    def _account_failure(self, event: Event[Any]) -> None:
+        """The event is an input, or its copy in the queue of an actor. If a later result fails, its input stays delivered."""
+        given = self._routes.get(event.route.address)
+        for event_id in event.parents if given is None else [event.id]:
+            producer, incarnation, tag, _ = parse_event_id(event_id)
+            for route, accounts in self._accounts.items():
+                if route.addr.tag == tag or (given is not None and route == self._routes.given(given)):
+                    accounts.count_dead_letter(producer, incarnation)
+                    return
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """See `Accounts.ended`."""
