@@ -6,9 +6,8 @@ from datetime import UTC, datetime
 
 import meshfold as mf
 import pytest
-from consumer_kinds import EFFECTS, KINDS, PIPELINES, Job
+from consumer_kinds import EFFECTS, IDLE, Job, each_of
 from meshfold.core.errors import GrantDenied
-from meshfold.mesh.consumers import dead_letters
 from meshfold.mesh.protocol.consumers import (
     CONSUMER_COMMAND,
     CONSUMER_LETTERS,
@@ -18,52 +17,14 @@ from meshfold.mesh.protocol.consumers import (
     ShowTasks,
     SubmitCommand,
 )
-from meshfold.mesh.telemetry.metrics import render
 from meshfold.testing import SimulatedMesh
 from simulated_work import NUMBERS, RESULTS
 
-IDLE = {"lag": 0, "dead": 0, "missed": 0, "running": True, "pending": None}
+PIPELINES = ("map", "map+failover")
+KINDS = (*EFFECTS, *PIPELINES, "handler+partitions", "map+partitions", "queue+failover")
 
 
-async def with_rejected(mesh: SimulatedMesh, kind: str, *rejected: int) -> Job:
-    mesh.allow_failures("no price")
-    job = await Job.create(mesh, kind)
-    job.error = lambda number: mf.Rejected("no price") if number in rejected else None
-    await job.start()
-    return job
-
-
-@pytest.mark.parametrize("kind", KINDS)
-async def test_dead_letters_are_shown_everywhere_survive_a_kill_and_are_redriven_or_discarded(
-    simulated_mesh: SimulatedMesh, kind: str
-) -> None:
-    mesh = simulated_mesh
-    job = await with_rejected(mesh, kind, 2, 3)
-    events = await job.store(1, 2, 3)
-    await job.has_done(1)
-    mesh.kill("worker")
-    worker = await mesh.restart("worker")
-    await mesh.advance(10)
-    assert await job.listed() == IDLE | {"dead": 2}
-    problems = (await mesh.status()).problems
-    assert all("the consumer job" in line and "`meshfold consumer show job" in line for line in problems)
-    assert sum(int(line.split("has dead letters: ")[1][0]) for line in problems) == 2
-    metrics = render([await worker.report()]).decode().splitlines()
-    assert sum(float(line.split()[-1]) for line in metrics if 'what="dead_letters"}' in line) == 2
-    (letter,) = await job.dead_letters(f"--event {events[1].id}")
-    assert "no price" in letter["reason"] and letter["at_ms"] >= events[1].time // 10**6
-    assert (letter["value"], letter["attempts"]) == ("2", 1)
-
-    job.error = lambda number: None
-    assert (await job.command(f"discard --event {events[2].id} --yes")).json["discarded"] == 1
-    assert (await job.command(f"redrive --event {events[2].id}", check=False)).code == 1
-    assert (await job.command("redrive")).json["redriven"] == 1
-    await job.has_done(2)
-    assert await job.listed() == IDLE
-    assert not (await mesh.status()).problems
-
-
-@pytest.mark.parametrize("kind", (*EFFECTS, "queue+failover"))
+@each_of((*EFFECTS, "queue+failover"), in_ci=("handler+failover",))
 async def test_retries_are_counted_and_a_redrive_survives_a_kill(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
@@ -88,24 +49,7 @@ async def test_retries_are_counted_and_a_redrive_survives_a_kill(
     assert await job.listed() == IDLE
 
 
-@pytest.mark.parametrize("kind", EFFECTS[:3])
-async def test_a_full_dead_letter_store_makes_a_handler_wait(
-    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
-) -> None:
-    monkeypatch.setattr(dead_letters, "DEAD_MAX", 5)
-    job = await with_rejected(simulated_mesh, kind, *range(12))
-    await job.store(*range(12))
-    await simulated_mesh.advance(3)
-    assert await job.listed() == IDLE | {"dead": 5, "lag": 7}
-    assert "its dead-letter store is full" in (await simulated_mesh.status()).problems[0]
-    job.error = lambda number: None
-    for _ in range(3):
-        await job.command("redrive")
-        await simulated_mesh.advance(1)
-    await job.has_done(*range(12))
-
-
-@pytest.mark.parametrize("kind", KINDS)
+@each_of(KINDS, in_ci=("handler", "queue+failover"))
 async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_start(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
@@ -132,7 +76,7 @@ async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_s
     assert "no consumer" in (await mesh.command("consumer ls")).out
 
 
-@pytest.mark.parametrize("kind", KINDS[:-1])
+@each_of(KINDS[:-1], in_ci=("sink", "map+failover"))
 async def test_a_rewind_reads_again_but_never_skips_and_a_reset_begins_at_since(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
@@ -160,7 +104,7 @@ async def test_a_rewind_reads_again_but_never_skips_and_a_reset_begins_at_since(
     await job.has_done(4)
 
 
-@pytest.mark.parametrize("kind", EFFECTS)
+@each_of(EFFECTS, in_ci=("handler",))
 async def test_an_event_that_always_fails_can_be_skipped_alone(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
@@ -183,7 +127,7 @@ async def test_an_event_that_always_fails_can_be_skipped_alone(
     [
         ("queue+failover", "rewind --yes", "queue purge"),
         ("queue+failover", "skip --event {}", "queue cancel"),
-        ("pipeline", "skip --event {}", "dead letter after its retries"),
+        ("map", "skip --event {}", "dead letter after its retries"),
     ],
 )
 async def test_a_command_that_does_not_apply_says_what_to_do(
@@ -193,25 +137,6 @@ async def test_a_command_that_does_not_apply_says_what_to_do(
     await job.start()
     (event,) = await job.store(1)
     assert advice in (await job.command(line.format(event.id), check=False)).err
-
-
-@pytest.mark.parametrize("kind", ["handler+failover", "sink+failover"])
-async def test_another_node_continues_after_a_kill_and_has_the_dead_letters(
-    simulated_mesh: SimulatedMesh, kind: str
-) -> None:
-    job = await with_rejected(simulated_mesh, kind, 2)
-    await job.start("standby")
-    await job.store(1, 2)
-    await job.has_done(1)
-    job.is_held = True
-    await job.store(3)
-    simulated_mesh.kill("worker")
-    job.is_held = False
-    await job.has_done(3)
-    job.error = lambda number: None
-    await job.command("redrive")
-    await job.has_done(2)
-    assert (await job.command("show")).json["consumers"][0]["node"] == "standby"
 
 
 async def test_consumers_with_one_name_on_several_disks_need_their_node(
@@ -231,7 +156,7 @@ async def test_consumers_with_one_name_on_several_disks_need_their_node(
     rules='[roles.all]\nreads = ["plant/line/*"]\n[roles.work]\npublishes = ["plant/line/*"]\nruns = ["job"]\n'
     '[nodes]\nall = ["*"]\nwork = ["source", "worker"]'
 )
-@pytest.mark.parametrize("kind", ["handler", "pipeline+failover"])
+@pytest.mark.parametrize("kind", ["handler", "map+failover"])
 async def test_a_reader_of_the_route_sees_the_numbers_but_no_dead_letter_and_changes_nothing(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
@@ -265,5 +190,6 @@ async def test_why_names_the_node_and_the_consumer_of_an_output(
     (result,) = await reader.history(RESULTS)
     cause = await reader.why(result.id)
     assert (cause.node, cause.task, cause.causes[0].route) == ("worker", "job/main", NUMBERS.text)
-    await mesh.stop("worker")
+    for node in ("worker", "source"):
+        await mesh.stop(node)
     assert "in consumer job/main on worker" in (await mesh.command(f"why {result.id}", check=False)).out

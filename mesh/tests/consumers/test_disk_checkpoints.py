@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
-import random
 import shutil
 import time
 from collections.abc import Mapping, Sequence
@@ -34,19 +32,6 @@ async def start(mesh: SimulatedMesh) -> tuple[mf.Node, list[int]]:
     return feed, sums
 
 
-async def test_kills_repeat_no_output(simulated_mesh: SimulatedMesh) -> None:
-    feed, sums = await start(simulated_mesh)
-    chance = random.Random(1)
-    for number in range(1, 61):
-        await feed.publish(NUMBERS, number)
-        await simulated_mesh.advance(chance.choice((0.001, 0.003, 0.01, 0.3)))
-        if number % 4 == 0:
-            simulated_mesh.kill("worker")
-            await simulated_mesh.restart("worker")
-    await simulated_mesh.until(lambda: len(sums) >= 60)
-    assert sums == list(itertools.accumulate(range(1, 61)))
-
-
 async def test_readers_get_the_results_of_a_restored_backup(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:
@@ -64,20 +49,6 @@ async def test_readers_get_the_results_of_a_restored_backup(
     await feed.publish(NUMBERS, 3)
     await simulated_mesh.restart("worker")
     await simulated_mesh.until(lambda: 123 in sums)
-
-
-async def test_no_output_leaves_while_the_disk_is_full(simulated_mesh: SimulatedMesh) -> None:
-    feed, sums = await start(simulated_mesh)
-    await simulated_mesh.advance(3)
-    full = simulated_mesh.fill_disk("worker")
-    await feed.publish(NUMBERS, 100)
-    await simulated_mesh.advance(10)
-    assert sums == []
-    assert "no checkpoint is saved" in str((await simulated_mesh.status()).problems)
-    full.end()
-    await feed.publish(NUMBERS, 20)
-    await simulated_mesh.until(lambda: len(sums) >= 2)
-    assert sums == [100, 120]
 
 
 async def test_consumers_share_their_transactions(

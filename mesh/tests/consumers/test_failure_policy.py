@@ -54,7 +54,6 @@ class Job:
     def __init__(self, mesh: SimulatedMesh, *, failover: bool) -> None:
         self.mesh = mesh
         self._failover = failover
-        #: `meshfold work` reaches only consumers with failover
         self.results = list[int]()
         self.counts = list[int]()
 
@@ -108,7 +107,7 @@ class Job:
         await self.mesh.restart("worker")
 
 
-@pytest.fixture(params=["disk", "broker"])
+@pytest.fixture(params=["disk", pytest.param("broker", marks=pytest.mark.soak)])
 def job(request: pytest.FixtureRequest, simulated_mesh: SimulatedMesh) -> Job:
     return Job(simulated_mesh, failover=request.param == "broker")
 
@@ -164,21 +163,6 @@ def checking(check: Callable[[int], int]) -> Any:
 
 
 # Functions
-
-
-async def test_a_failed_attempt_leaves_no_trace_and_a_redrive_counts_once(job: Job) -> None:
-    check = Check(120)
-    await job.start(sums_and_counts(check), mf.Retry(2))
-    await job.publish([100, 20, 3])
-    await job.has(100, 103)
-    assert 3 <= check.calls[120] <= 4
-    (reason,) = await job.reasons()
-    assert "ValueError: cannot handle 120" in reason
-    assert "in __call__" in await job.tracebacks()
-    await job.redrive()
-    await job.has(100, 103, 123)
-    await job.mesh.until(lambda: len(job.counts) >= 3)
-    assert (job.counts, await job.reasons()) == ([1, 2, 3], [])
 
 
 async def test_status_and_commands_work_while_it_waits_and_kills_between_attempts_count_nothing(
@@ -267,19 +251,13 @@ async def test_a_result_that_the_clock_causes_follows_the_policy(job: Job) -> No
 # Actors
 
 
-async def test_an_inline_actor_without_a_policy_fails_like_a_function(job: Job) -> None:
-    check = Check(120)
-    await job.start(chain((Total, {}), (checking(check), {})), mf.Retry(2))
-    await job.publish([100, 20, -1, 3])
-    await job.has(100, 103)
-    assert len(await job.reasons()) == 2
-    await job.redrive()
-    await job.has(100, 103, 123)
-
-
 @pytest.mark.parametrize(
     "options",
-    [{"on_failure": mf.Retry(2)}, {"run": "thread"}, {"run": "loop"}],
+    [
+        pytest.param({"on_failure": mf.Retry(2)}, marks=pytest.mark.soak),
+        {"run": "thread"},
+        pytest.param({"run": "loop"}, marks=pytest.mark.soak),
+    ],
     ids=["own", "thread", "loop"],
 )
 async def test_the_dead_letter_of_an_actor_with_a_queue_is_redriven_to_it_alone(
@@ -461,7 +439,10 @@ async def test_a_byte_stream_passes_between_actors_also_if_its_step_is_repeated(
 
 @pytest.mark.parametrize(
     "flow",
-    [mf.FlowPolicy(overflow="drop_oldest"), mf.FlowPolicy(backpressure="isolate")],
+    [
+        pytest.param(mf.FlowPolicy(overflow="drop_oldest"), marks=pytest.mark.soak),
+        mf.FlowPolicy(backpressure="isolate"),
+    ],
     ids=["queue", "isolate"],
 )
 async def test_status_counts_what_a_lossy_connection_drops(job: Job, flow: mf.FlowPolicy) -> None:

@@ -14,7 +14,14 @@ from simulated_work import NUMBERS, RESULTS, Plant, doubling
 COUNT = 600
 
 
-@pytest.mark.parametrize("kind", ["singleton", "singleton with long reasons", "partitions", "queue"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "singleton with long reasons",
+        pytest.param("partitions", marks=pytest.mark.soak),
+        pytest.param("queue", marks=pytest.mark.soak),
+    ],
+)
 async def test_a_full_store_stops_the_work_until_its_dead_letters_are_redriven(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:

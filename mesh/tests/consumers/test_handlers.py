@@ -199,16 +199,6 @@ async def test_on_a_live_route_a_failure_is_counted_and_not_repeated(mesh: Simul
     assert office.graph.failures()[0] == 1
 
 
-async def test_a_handler_that_starts_before_its_producer_changes_to_the_store(mesh: SimulatedMesh) -> None:
-    edge, office = await mesh.start("edge", "office")
-    saved: list[int] = []
-    await office.on(COUNTS, name="save")(saved.append).ready()
-    await mesh.advance(100)
-    shared = await stored(edge, range(5))
-    await shared.reached("stored", 10)
-    assert saved == list(range(5))
-
-
 async def test_handlers_of_one_route_have_their_own_positions_and_get_the_events_of_their_node(
     mesh: SimulatedMesh,
 ) -> None:

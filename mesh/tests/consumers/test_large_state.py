@@ -56,7 +56,9 @@ async def add_one_at_a_time(plant: Plant, times: int) -> None:
     "total",
     [
         lambda source: source.scan(sum_()),
-        lambda source: source.scan(lambda sum_so_far, more: sum_so_far + more, 0),
+        pytest.param(
+            lambda source: source.scan(lambda sum_so_far, more: sum_so_far + more, 0), marks=pytest.mark.soak
+        ),
     ],
     ids=["native", "python"],
 )

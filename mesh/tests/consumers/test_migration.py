@@ -197,6 +197,7 @@ async def test_own_events_and_results_of_an_outage_count_once_and_stay_in_order(
 RULES = '[roles.all]\npublishes = ["plant/>"]\nreads = [">"]\n{}\n[nodes]\nall = ["*"]\n'
 
 
+@pytest.mark.soak
 @pytest.mark.mesh(rules=RULES.format('runs = ["sums"]'))
 async def test_the_move_to_the_disk_needs_the_grant_and_takes_a_waiting_command_along(
     simulated_mesh: SimulatedMesh,

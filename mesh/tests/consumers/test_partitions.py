@@ -19,7 +19,7 @@ from meshfold.testing import SimulatedMesh
 from simulated_work import NUMBERS, RESULTS, Declare, Plant, doubling
 
 PRICES = route("plant", "shop", "prices", schema=Schema.int(), keep="7d")
-KINDS = pytest.mark.parametrize("kind", ["pipeline", "handler"])
+KINDS = pytest.mark.parametrize("kind", ["pipeline", pytest.param("handler", marks=pytest.mark.soak)])
 
 
 @pytest.fixture
@@ -167,6 +167,7 @@ async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_
     assert plant.results == ([2, 6, 4] if kind == "handler" else [1, 2, 3])
 
 
+@pytest.mark.soak
 @KINDS
 async def test_missed_events_count_once(plant: Plant, kind: str) -> None:
     numbers = NUMBERS.with_options(keep="20s")
@@ -253,6 +254,7 @@ async def test_a_partition_without_events_rarely_saves_its_offset_and_has_no_lag
     assert await total(plant, "lag") == 0
 
 
+@pytest.mark.soak
 async def test_an_offset_without_own_events_stays_within_the_retention(plant: Plant) -> None:
     numbers = NUMBERS.with_options(keep="4s")
     await plant.workers(consumer("pipeline", r=numbers, partitions=2))

@@ -1,8 +1,7 @@
-"""Nodes whose folder is lost when they are replaced."""
+"""Nodes whose folder is lost when they are replaced. `test_contract.py` has their consumers."""
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import meshfold as mf
@@ -13,16 +12,6 @@ from meshfold.mesh.member.config.find_mesh import find_mesh
 from meshfold.testing import SimulatedMesh
 
 NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
-SUMS = mf.route("worker/line/sums", int, keep="1d")
-RULES = """
-[roles]
-feed = { publishes = ["feed/>"], reads = ["worker/>"] }
-pod = { publishes = ["worker/>"], reads = ["feed/>"], runs = ["sums"] }
-
-[nodes]
-feed = ["feed"]
-pod = ["pod-*"]
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -35,33 +24,10 @@ def temporary_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshfold.testing.programs.find_mesh", find_temporary)
 
 
-async def test_a_consumer_without_failover_is_refused(simulated_mesh: SimulatedMesh) -> None:
-    worker = await simulated_mesh.start("worker")
-    with pytest.raises(WiringError, match="consumer billing .*failover=True.*persistent folder"):
-        worker.pipeline("billing")(lambda graph: graph.pipe(NUMBERS).into(SUMS))
-
-
 async def test_a_source_is_refused(simulated_mesh: SimulatedMesh) -> None:
     feed = await simulated_mesh.start("feed")
     with pytest.raises(WiringError, match="source scales .*persistent folder"):
         feed.source("scales", MqttSource("mqtt://127.0.0.1:1", topics=["scales"]), into=NUMBERS)
-
-
-@pytest.mark.mesh(rules=RULES)
-async def test_with_failover_a_new_node_continues_where_its_predecessor_stopped(
-    simulated_mesh: SimulatedMesh,
-) -> None:
-    async def summing(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipeline("sums", failover=True)(lambda graph: graph.pipe(NUMBERS).scan(mf.sum_()).into(SUMS))
-
-    feed, _ = await simulated_mesh.start("feed", ("pod-1", summing))
-    sums = feed.pipe(SUMS).stream()
-    await feed.publish(NUMBERS, 100)
-    assert await anext(sums) == 100
-    await simulated_mesh.stop("pod-1")
-    await feed.publish(NUMBERS, 20)
-    await simulated_mesh.start(("pod-2", summing))
-    assert await anext(sums) == 120
 
 
 async def test_publish_waits_for_the_broker_and_unsent_events_are_reported(

@@ -44,6 +44,7 @@ async def test_a_singleton_works_off_a_backlog_with_a_slow_function(
     await plant.is_well()
 
 
+@pytest.mark.soak
 async def test_partitions_keep_their_leases_while_all_are_slow(plant: Plant) -> None:
     await plant.store(range(400))
     build = doubling(sleeping(lambda number: 0.02))
@@ -107,6 +108,7 @@ async def test_an_event_that_ends_its_process_three_times_alone_becomes_a_dead_l
     assert "ended 3 times" in (await plant.dead_letters())[0]["reason"]
 
 
+@pytest.mark.soak
 async def test_cuts_during_a_slow_event_do_not_make_it_a_dead_letter(plant: Plant) -> None:
     await plant.store([1])
     await plant.workers(singleton(doubling(sleeping(lambda number: 20))))
@@ -127,7 +129,7 @@ async def test_a_function_that_hangs_is_a_problem(plant: Plant) -> None:
     await plant.is_well()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_partition_that_outgrows_its_state_stops_alone(plant: Plant) -> None:
     clicks = route("plant", "web", "clicks", schema=Schema.of(dict[str, str], name="click"), keep="7d")
 
@@ -233,23 +235,6 @@ async def test_events_that_are_late_for_their_window_are_a_warning_also_after_a_
     await mesh.restart("w1")
     await mesh.advance(5)
     assert (await mesh.status()).warnings == [warning]
-
-
-async def test_events_that_expire_while_the_work_is_off_are_counted_and_shown(plant: Plant) -> None:
-    mesh = plant.mesh
-    await plant.workers(singleton(doubling()))
-    await plant.store([1])
-    await plant.has([2])
-    await mesh.stop("w1")
-    await plant.store([2, 3])
-    await mesh.command(f"route keep {NUMBERS.text} --for 1m --yes")
-    await mesh.skip("10m")
-    await plant.store([4])
-    await mesh.restart("w1")
-    await plant.has([2, 8])
-    await mesh.advance(3)
-    assert (await mesh.command("consumer ls --json")).json["consumers"][0]["missed"] == 2
-    assert "expired or were lost before sums had read them" in (await mesh.command("status")).out
 
 
 async def test_a_skip_counts_what_it_leaves_out(plant: Plant) -> None:

@@ -32,7 +32,10 @@ def program(stages: Stages, **options: Any) -> Callable[[Any], object]:
 
 @pytest.mark.parametrize(
     "stages",
-    [lambda pipe: total(pipe.filter(value > 0)), lambda pipe: total(pipe.filter(bool).map(abs))],
+    [
+        lambda pipe: total(pipe.filter(value > 0)),
+        pytest.param(lambda pipe: total(pipe.filter(bool).map(abs)), marks=pytest.mark.soak),
+    ],
     ids=["expression", "functions"],
 )
 async def test_a_filter_or_map_can_be_added(plant: Plant, stages: Stages) -> None:
@@ -48,9 +51,11 @@ async def test_a_filter_or_map_can_be_added(plant: Plant, stages: Stages) -> Non
     "stages",
     [
         lambda pipe: pipe.window(1, aggregate=sum_()),
-        lambda pipe: total(pipe).window(1, aggregate=sum_()),
-        lambda pipe: pipe.window(5, aggregate=sum_(), partition_by=value),
-        lambda pipe: pipe.scan(sum_()),
+        pytest.param(lambda pipe: total(pipe).window(1, aggregate=sum_()), marks=pytest.mark.soak),
+        pytest.param(
+            lambda pipe: pipe.window(5, aggregate=sum_(), partition_by=value), marks=pytest.mark.soak
+        ),
+        pytest.param(lambda pipe: pipe.scan(sum_()), marks=pytest.mark.soak),
     ],
     ids=["smaller window", "further window", "other key", "other kind"],
 )

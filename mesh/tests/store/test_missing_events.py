@@ -22,7 +22,7 @@ async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], keep: str = 
     return bridge
 
 
-@pytest.mark.parametrize("later", [0, 3])
+@pytest.mark.parametrize("later", [pytest.param(0, marks=pytest.mark.soak), 3])
 async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
     simulated_mesh: SimulatedMesh, later: int
 ) -> None:

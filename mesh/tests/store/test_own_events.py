@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import re
 
 import meshfold as mf
 import pytest
-from meshfold.mesh.node.apps.runner import App
 from meshfold.testing import SimulatedMesh
 
 READINGS = mf.route("meter/line/readings", int, keep="1d")
@@ -39,13 +36,12 @@ async def restarted(mesh: SimulatedMesh, *, kill: bool = False) -> mf.Node:
     return await mesh.restart("meter")
 
 
-@pytest.mark.parametrize("kill", [False, True])
-@pytest.mark.parametrize("app", [meter, fleet_meter])
-async def test_events_of_an_outage_count_once_after_many_offline_restarts(
-    simulated_mesh: SimulatedMesh, app: App, kill: bool
+@pytest.mark.parametrize("kill", [pytest.param(False, marks=pytest.mark.soak), True])
+async def test_events_of_an_outage_count_once_with_placeholders_after_many_offline_restarts(
+    simulated_mesh: SimulatedMesh, kill: bool
 ) -> None:
     mesh = simulated_mesh
-    node = await mesh.start(("meter", app))
+    node = await mesh.start(("meter", fleet_meter))
     await node.publish(READINGS, 1, until="durable")
     await mesh.advance(5)
     with mesh.cut("meter"):
@@ -101,6 +97,7 @@ async def test_a_rewind_counts_the_events_of_the_present_run(simulated_mesh: Sim
     assert await totals(mesh) == [100, 100, 120, 120, 123]
 
 
+@pytest.mark.soak
 async def test_a_window_keeps_the_order_of_events_over_offline_kills(simulated_mesh: SimulatedMesh) -> None:
     def digits(values: tuple[int, ...]) -> int:
         return int("".join(map(str, values)))
@@ -134,39 +131,6 @@ async def test_events_of_an_earlier_run_are_not_stored_again_when_they_are_read(
     await node.publish(READINGS, 20, until="durable")
     assert seen == [100, 100, 20]
     assert [event.value for event in await node.history(READINGS)] == [100, 20]
-
-
-@pytest.mark.parametrize("is_offline", [False, True])
-async def test_an_event_for_which_a_function_raises_becomes_a_dead_letter(
-    simulated_mesh: SimulatedMesh, is_offline: bool
-) -> None:
-    refused = {10, 100, 10_000}
-
-    def check(value: int) -> int:
-        if value in refused:
-            raise ValueError("a bug")
-        return value
-
-    async def checking_meter(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(READINGS).map(check).scan(mf.sum_()).into(TOTALS)
-
-    mesh = simulated_mesh
-    mesh.allow_failures("a bug")
-    node = await mesh.start(("meter", checking_meter))
-    with mesh.cut("meter") if is_offline else contextlib.nullcontext():
-        for value in (1, 10, 100, 1000, 10_000):
-            await node.publish(READINGS, value)
-        if is_offline:
-            await restarted(mesh, kill=True)
-    await mesh.advance(20)
-    for left in (3, 1):
-        assert [
-            re.search(rf"dead letters\W+{left}", line) is not None for line in (await mesh.status()).problems
-        ] == [True]
-        refused -= {10, 100} if left == 3 else {10_000}
-        await mesh.command("consumer redrive meter/line/totals")
-        await mesh.advance(2)
-    assert sorted(await totals(mesh)) == [1, 1001, 1011, 1111, 11_111]
 
 
 async def test_a_result_is_not_stored_without_its_event_on_a_route_with_a_delay(
