@@ -137,7 +137,7 @@ async def test_the_health_page_lists_a_queue_with_its_jobs(page: Page, plant: Pl
         packer.queue("packing", jobs, lease=30.0)
         await visit(page, f"{page.url.partition('#')[0]}#/health/")
         cells = page.locator("table", has_text="Dead letters").locator("td")
-        await expect(cells).to_have_text(["packing", "queue", "packer", "3", "0", "3", "0"])
+        await expect(cells).to_have_text(["packing queue", "queue", "packer", "3", "0", "3", "0", "0"])
 
 
 async def test_a_route_shows_the_queue_and_the_losses_of_a_slow_stream(page: Page, plant: Plant) -> None:
@@ -183,7 +183,7 @@ async def test_a_traceback_is_text_and_a_dead_letter_is_redriven_with_a_click(
         await expect(page.locator("tr:has(pre)", has_text="the sink ledger")).to_contain_text("in open")
         letters = page.locator("section", has_text="book at billing: 1 dead letter")
         await letters.locator("summary").click()
-        await expect(letters.locator("pre")).to_contain_text(f"currency='{markup}'")
+        await expect(letters.locator("pre")).to_contain_text(f"'currency': '{markup}'")
         assert await page.locator("main img").count() == 0
         billing.rates[markup] = 2.0
         page.once("dialog", lambda dialog: dialog.accept())
