@@ -44,9 +44,9 @@ RUN /opt/meshfold/bin/pip install --no-cache-dir --disable-pip-version-check --n
     && /opt/meshfold/bin/pip uninstall --yes --quiet pip setuptools \
     && cd /opt/meshfold/lib/*/site-packages \
     && rm -f zstandard/*cffi* \
-    && find . \( -name '*.py[ix]' -o -name '*.px[di]' \) -delete \
+    && find . \( -name '*.py[ix]' -o -name '*.px[di]' -o -name '*.h' -o -name '*.cc' -o -path './meshfold/*.md' \) -delete \
     && /opt/meshfold/bin/python -X no_debug_ranges -m compileall -q \
-        -x '/(cffi|meshfold/testing|pycparser|pydantic/v1|pygments/lexers|pygments/styles|pymodbus/server)/|/psutil/_ps(aix|bsd|osx|sunos|windows)' \
+        -x '/(cffi|markdown_it|meshfold/testing|pycparser|pydantic/v1|pygments/(formatters|lexers|styles)|pymodbus/server|rich/_unicode_data)/|/psutil/_ps(aix|bsd|osx|sunos|windows)' \
         "$PWD" \
     && /opt/meshfold/bin/python /tmp/dist/sbom.py /tmp/dist/Cargo.lock /opt/meshfold/bin/nats-server >/opt/meshfold/sbom.cdx.json
 
