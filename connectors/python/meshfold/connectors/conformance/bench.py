@@ -104,7 +104,9 @@ class Bench:
     async def problems(node: Node) -> str:
         """Return the problems of a node as `meshfold status` has them, one in each line."""
         report = await node.report()
-        letters = [found for found in findings({node.name: report}) if found.kind == ProblemKind.DEAD_LETTERS]
+        letters = [
+            problem for problem in findings({node.name: report}) if problem.kind == ProblemKind.DEAD_LETTERS
+        ]
         return "\n".join(problem.text for problem in (*report.problems, *letters))
 
     async def until_problem(self, node: Node, text: str, *, is_there: bool = True) -> None:
