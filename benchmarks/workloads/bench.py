@@ -23,7 +23,9 @@ from typing import Any, Final, NamedTuple
 
 import psutil
 from meshfold.core import Action
-from meshfold.mesh import Node
+from meshfold.mesh import Consumer, Node
+from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold.mesh.consumers.task_consumer import TaskConsumer
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport.broker.server import find_server
 from meshfold.security import Capability
@@ -31,7 +33,18 @@ from meshfold.security import Capability
 from benchmarks.reference import SYNC_INTERVAL
 from benchmarks.workloads import profiles
 
-__all__ = ("WAIT_S", "Bench", "Comparison", "Member", "Role", "Usage", "free_port", "on_the_beat", "until")
+__all__ = (
+    "WAIT_S",
+    "Bench",
+    "Comparison",
+    "Member",
+    "Role",
+    "Usage",
+    "events_read",
+    "free_port",
+    "on_the_beat",
+    "until",
+)
 
 WAIT_S: Final = 300.0
 #: Names a folder. Each measurement then writes its profile there.
@@ -212,6 +225,12 @@ def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port: int = listener.getsockname()[1]
         return port
+
+
+def events_read(pipeline: Consumer) -> int:
+    """Return the events that a pipeline has read by now. Its `counters` follow only with its next checkpoint."""
+    runner = pipeline.runner("main") if isinstance(pipeline, TaskConsumer) else None
+    return runner.state.counters["read"] if isinstance(runner, GraphRunner) else 0
 
 
 async def until(condition: Callable[[], object], seconds: float = WAIT_S) -> None:

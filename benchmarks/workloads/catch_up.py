@@ -14,7 +14,7 @@ import meshfold as mf
 import nats
 from nats.aio.msg import Msg
 
-from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, Usage, until
+from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, Usage, events_read, until
 
 __all__ = ("measure",)
 
@@ -59,7 +59,7 @@ class Reader(Member):
         def means(graph: mf.Graph) -> None:
             graph.pipe(READINGS).window(WINDOW, aggregate=mf.mean()).into(MEANS)
 
-        await until(lambda: means.counters.get("read", 0) >= events)
+        await until(lambda: events_read(means) >= events)
         await means.close()
 
 

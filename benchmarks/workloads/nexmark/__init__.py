@@ -15,7 +15,7 @@ from typing import Final
 
 from meshfold.core import Graph
 
-from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, until
+from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, events_read, until
 from benchmarks.workloads.nexmark.model import Record, generate
 from benchmarks.workloads.nexmark.queries import INPUTS, QUERIES, Query
 
@@ -104,7 +104,8 @@ class Site(Member):
     async def work(self, number: int, events: int) -> None:
         query = QUERIES[number]
         work = self.node.pipeline(query.name, failover=True, lease="30s", state_bytes=60 << 20)(query.install)
-        await until(lambda: work.counters.get("read", 0) >= events)
+        await until(lambda: events_read(work) >= events)
+        await work.close()
 
     async def results(self, number: int, count: int) -> None:
         self.seen: list[object] = []
