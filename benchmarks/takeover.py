@@ -66,7 +66,9 @@ def _freeze(node: Node, stack: ExitStack) -> float:
     node._running().scope.loop.call_soon_threadsafe(thawed.wait)
     frozen.wait()
     held = (runner.checkpoints for runner in node._running().failover.runners())
-    return time.monotonic() + max(one.lease.remaining_s for one in held if isinstance(one, BrokerCheckpoints))
+    return time.monotonic() + max(
+        checkpoints.lease.remaining_s for checkpoints in held if isinstance(checkpoints, BrokerCheckpoints)
+    )
 
 
 async def _leader(hub: Node) -> str:

@@ -38,7 +38,7 @@ def unique(data: CoverageData, pattern: str) -> dict[str, list[str]]:
         return {path: set(data.arcs(path) or ()) for path in sorted(data.measured_files())}
 
     others = arcs(f"^(?!.*(?:{pattern}))")
-    found: dict[str, list[str]] = {}
+    lines_by_file: dict[str, list[str]] = {}
     for path, own in arcs(pattern).items():
         if not (only := own - others[path]):
             continue
@@ -52,8 +52,8 @@ def unique(data: CoverageData, pattern: str) -> dict[str, list[str]]:
             if start in counted and not lines & {start, end}
         ]
         if lines or branches:
-            found[path] = [*map(str, sorted(lines)), *branches]
-    return found
+            lines_by_file[path] = [*map(str, sorted(lines)), *branches]
+    return lines_by_file
 
 
 def main(patterns: list[str], path: Path = DATA) -> int:
@@ -65,10 +65,10 @@ def main(patterns: list[str], path: Path = DATA) -> int:
     for pattern in patterns:
         if not any(re.search(pattern, context) for context in data.measured_contexts()):
             raise SystemExit(f"no test of the last `make coverage` matches {pattern}")
-    found = unique(data, "|".join(patterns))
-    for file, places in found.items():
+    lines_by_file = unique(data, "|".join(patterns))
+    for file, places in lines_by_file.items():
         sys.stdout.write(f"{os.path.relpath(file)}: {', '.join(places)}\n")
-    return 1 if found else 0
+    return 1 if lines_by_file else 0
 
 
 if __name__ == "__main__":

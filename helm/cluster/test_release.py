@@ -113,7 +113,9 @@ def voters(count: int = 3) -> set[str]:
 
 def members(kind: str) -> set[str]:
     """Return the names of the members of a kind of workers."""
-    return {one["name"] for one in meshfold("node", "ls")["nodes"] if one["name"].startswith(f"{kind}-")}
+    return {
+        listed["name"] for listed in meshfold("node", "ls")["nodes"] if listed["name"].startswith(f"{kind}-")
+    }
 
 
 def flowing() -> dict[str, int]:

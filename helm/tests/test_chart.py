@@ -148,7 +148,7 @@ def test_workers_keep_their_folders_or_know_that_they_are_temporary(chart: Chart
 
     def is_temporary(spec: dict[str, Any]) -> bool:
         env = spec["template"]["spec"]["containers"][0]["env"]
-        environ = {one["name"]: one["value"] for one in env if "STATE" in one["name"]}
+        environ = {variable["name"]: variable["value"] for variable in env if "STATE" in variable["name"]}
         return load_settings(environ=environ).temporary_state
 
     objects = chart.render(FULL)
@@ -338,7 +338,7 @@ def test_the_controller_creates_the_token_that_each_worker_mounts(chart: Chart) 
         assert join["secret"]["items"] == [{"key": key, "path": "token"}]
         assert key in plan.tokens()
         assert (
-            dict(one.split("=") for one in plan.selector_of(name).split(","))
+            dict(label.split("=") for label in plan.selector_of(name).split(","))
             == spec["selector"]["matchLabels"]
         )
 

@@ -97,7 +97,7 @@ class Job:
 
     async def tracebacks(self) -> str:
         raised = (await self.mesh.command("exceptions --node worker --json")).json["nodes"]["worker"]
-        return "\n".join(one["traceback"] for one in raised)
+        return "\n".join(failure["traceback"] for failure in raised)
 
     async def redrive(self) -> None:
         await self.mesh.command("consumer redrive job")

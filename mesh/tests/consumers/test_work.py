@@ -289,7 +289,8 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(NUMBERS)
         first, second = [
-            await one.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)
+            await member.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
+            for member in (a, b)
         ]
         totals = collect(hub, TOTALS)
         hub.graph.publish(NUMBERS, 1)
@@ -498,8 +499,8 @@ async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revok
         async with mesh.node("a") as a:
             hub.share(NUMBERS)
             first, second = [
-                await one.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
-                for one in (a, b)
+                await member.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
+                for member in (a, b)
             ]
             monkeypatch.setattr(parts_of(a).store.routes.committer.store, "write", full)
             totals = collect(hub, TOTALS)

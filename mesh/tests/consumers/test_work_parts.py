@@ -188,7 +188,7 @@ def test_a_key_has_the_same_partition_however_it_is_computed() -> None:
     ways: list[Key] = [None, value, int, str]
     options = ConsumerOptions.of("test", partitions=4)
     partitioners = [Partitioner(options, [NUMBERS], {NUMBERS: by}) for by in ways]
-    (partitions,) = {tuple(map(one.partition_of, events)) for one in partitioners}
+    (partitions,) = {tuple(map(partitioner.partition_of, events)) for partitioner in partitioners}
     assert set(partitions) == {0, 1, 2, 3}
 
 

@@ -59,7 +59,7 @@ async def test_a_filter_or_map_can_be_added(plant: Plant, stages: Stages) -> Non
     ],
     ids=["smaller window", "further window", "other key", "other kind"],
 )
-async def test_a_changed_stage_is_refused_unless_it_starts_afresh(plant: Plant, stages: Stages) -> None:
+async def test_a_changed_stage_is_refused_unless_it_resets_its_state(plant: Plant, stages: Stages) -> None:
     plant.mesh.allow_failures("cannot continue")
     await plant.workers(program(total))
     await plant.store([1, 2])
@@ -121,7 +121,7 @@ def by_key(by: Any, **options: Any) -> Callable[[Any], object]:
     return lambda node: node.pipeline("sums", by=by, partitions=3, **options)(build)
 
 
-async def test_other_keys_are_refused_unless_all_partitions_start_afresh(plant: Plant) -> None:
+async def test_other_keys_are_refused_unless_all_partitions_reset_their_state(plant: Plant) -> None:
     plant.mesh.allow_failures("cannot continue")
     await plant.workers(by_key(value))
     await plant.store(range(6))
@@ -144,7 +144,7 @@ def counting(partitions: int, **options: Any) -> Callable[[Any], object]:
     return lambda node: node.pipeline("sums", by=int, partitions=partitions, **options)(build)
 
 
-async def test_the_number_of_partitions_changes_only_afresh(plant: Plant) -> None:
+async def test_the_number_of_partitions_changes_only_with_reset_state(plant: Plant) -> None:
     plant.mesh.allow_failures("cannot continue")
     await plant.workers(counting(2))
     await plant.store(range(6))

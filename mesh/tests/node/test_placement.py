@@ -300,14 +300,14 @@ def test_two_stored_inputs_that_wait_for_each_other_do_not_stall(nodes: Nodes) -
         inner.publish("a.in", number)
     with closing(Saved(nodes, "pair", inner)) as saved:
         others = saved.link("c.in", int, is_input=True)
-        found = saved.results["d.out"]
+        collected = saved.results["d.out"]
         saved.start()
         for number in range(4):
             nodes[0].publish(others, 100).result()
-            eventually(lambda: len(found) > number)  # noqa: B023 - it is called at once
+            eventually(lambda: len(collected) > number)  # noqa: B023 - it is called at once
             saved.close(1)
             saved.start(1)
-        assert found == [100, 101, 102, 103]
+        assert collected == [100, 101, 102, 103]
 
 
 def test_results_that_wait_for_an_event_of_another_input_do_not_stop_the_reading(nodes: Nodes) -> None:
@@ -494,17 +494,19 @@ def test_a_byte_stream_crosses_and_its_writer_hears_that_the_reader_left(nodes: 
     def read(in_: ByteStream) -> bool:
         return b"".join(takewhile(b"more".__ne__, in_)) == data
 
-    def check(writer: Network, found: list[Any]) -> None:
-        assert "StreamClosed" in next(one.error for one in writer.events(WAIT_S) if one.kind == "failed")
-        eventually(lambda: found == [True, True], found)
+    def check(writer: Network, collected: list[Any]) -> None:
+        assert "StreamClosed" in next(
+            event.error for event in writer.events(WAIT_S) if event.kind == "failed"
+        )
+        eventually(lambda: collected == [True, True], collected)
 
     inner = chain(Write, read)
     if is_live:
         with closing(Placed(nodes, "bytes", inner)) as placed:
-            found = placed.results("b.out")
+            collected = placed.results("b.out")
             placed.start()
             placed.publish("a.endless", False, True)
-            check(placed.nets[0], found)
+            check(placed.nets[0], collected)
     else:
         inner.publish("a.endless", False)
         inner.publish("a.endless", True)
@@ -563,9 +565,9 @@ def check_stored_seed(nodes: Nodes, homes: list[str], seed: int) -> None:
     for number in range(EVENTS):
         inner.publish("a0.in0", number)
     with closing(Saved(nodes, f"seed{seed}", inner, 16 if seed % 2 else None)) as saved:
-        found = [saved.results[f"a{at}.out"] for at in range(len(shapes))]
+        collected = [saved.results[f"a{at}.out"] for at in range(len(shapes))]
         saved.start(*{int(info.on == "desk") for info in inner.actors()})
-        eventually(lambda: certain(shapes, found) == reference(shapes), f"seed {seed}")
+        eventually(lambda: certain(shapes, collected) == reference(shapes), f"seed {seed}")
 
 
 def check_series(nodes: Nodes, series: int) -> None:

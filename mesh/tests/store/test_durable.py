@@ -144,7 +144,7 @@ async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) 
             await store(new, fresh, [5], "c")
         await eventually(lambda: 5 in values(seen))
         assert values(seen) == [1, 1, 2, 5]
-        assert {one.key: one.value for one in await read_all(mesh, latest=True)} == {
+        assert {event.key: event.value for event in await read_all(mesh, latest=True)} == {
             "a": 2,
             "b": 1,
             "c": 5,

@@ -87,7 +87,7 @@ async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
             assert gone.events == sum(one.number <= last for one in model)
             del model[: gone.events]
         assert await store.rows("r", 0, 1 << 30) == await after_a_crash(folder) == model
-        assert (await store.totals("r"))[1:3] == (len(model), sum(len(one.frames) for one in model))
+        assert (await store.totals("r"))[1:3] == (len(model), sum(len(batch.frames) for batch in model))
     await store.close()
     (folder / "db-rows").unlink()
     assert await after_a_crash(folder) == model

@@ -297,11 +297,15 @@ class History:
 
     def commands_for(self, consumer: str, *actions: ConsumerAction) -> list[Command]:
         """Return those with some actions, the oldest first."""
-        return [one for one in self.commands if one.consumer == consumer and one.action in actions]
+        return [
+            command for command in self.commands if command.consumer == consumer and command.action in actions
+        ]
 
     def may_be_given_up(self, consumer: str, reading: int) -> bool:
         """Return whether a reading has failed so often, or in such a way, that it may become a dead letter."""
-        failures = [one for one in self.failed if (one.consumer, one.reading) == (consumer, reading)]
+        failures = [
+            failure for failure in self.failed if (failure.consumer, failure.reading) == (consumer, reading)
+        ]
         # A job also uses up an attempt when its lease expires.
         retries = 0 if consumer == QUEUE else RETRIES
         return len(failures) > retries or any(failure.is_rejected for failure in failures)

@@ -156,7 +156,9 @@ def _check_repeats(history: History, consumer: str, rows: list[Handled]) -> Iter
     handled_at: dict[int, float] = {}
     for row in rows:
         at = handled_at.get(row.reading)
-        if at is not None and not any(one.begin - SAVE_S <= at <= one.end + CATCH_UP_S for one in troubles):
+        if at is not None and not any(
+            trouble.begin - SAVE_S <= at <= trouble.end + CATCH_UP_S for trouble in troubles
+        ):
             yield Violation(
                 "repeated", consumer, f"reading {row.reading} at {at:.1f} s and at {row.at:.1f} s"
             )

@@ -186,10 +186,10 @@ class ConsumerAdmin:
         return answer
 
 
-def _changed_letters(found: Sequence[Letter], changed: Sequence[Letter]) -> ChangedLetters:
+def _changed_letters(selected: Sequence[Letter], changed: Sequence[Letter]) -> ChangedLetters:
     def count(*, is_shared: bool) -> tuple[int, int, int]:
         done = [letter for letter in changed if letter.is_shared == is_shared]
-        unusable = sum(letter.is_shared == is_shared for letter in found) - len(done)
+        unusable = sum(letter.is_shared == is_shared for letter in selected) - len(done)
         return len(done), sum(letter.events for letter in done), unusable
 
     return ChangedLetters(*count(is_shared=False), shared=count(is_shared=True))

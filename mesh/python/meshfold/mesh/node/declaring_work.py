@@ -99,7 +99,7 @@ class DeclaresWork(Everyday):
         )
 
         def declare(build: Build) -> Consumer:
-            wiring = OperatorWiring.of(name, build, outputs, afresh=reset_state)
+            wiring = OperatorWiring.of(name, build, outputs, reset_state=reset_state)
             return self._start_consumer(options, pipeline_tasks(options, wiring, by))
 
         return declare
@@ -129,7 +129,7 @@ class DeclaresWork(Everyday):
             name, retry=retry, since=since, partitions=partitions, lease=lease, state_bytes=state_bytes
         )
         start = partial(self._start_consumer, options)
-        return MeshJoinPlan(options, left, right, within, start, afresh=reset_state)
+        return MeshJoinPlan(options, left, right, within, start, reset_state=reset_state)
 
     def queue(
         self,

@@ -65,7 +65,7 @@ class NodeEnds(NamedTuple):
         reset_state = common.pop("reset_state", False)
         options = ConsumerOptions.of(name, **common)
         wiring = OperatorWiring.of(
-            name, pipeline.install, pipeline.outputs, afresh=reset_state, inputs=pipeline.inputs
+            name, pipeline.install, pipeline.outputs, reset_state=reset_state, inputs=pipeline.inputs
         )
         tasks = pipeline_tasks(options, wiring, by)
         return self.declare_once(

@@ -101,7 +101,14 @@ async def listed_tasks(node: Node, name: str = "") -> list[ListedTask]:
         if not (after := page.after):
             break
     return sorted(
-        tasks, key=lambda one: (one.name, consumer_of(one).node, one.task.isdigit(), len(one.task), one.task)
+        tasks,
+        key=lambda record: (
+            record.name,
+            consumer_of(record).node,
+            record.task.isdigit(),
+            len(record.task),
+            record.task,
+        ),
     )
 
 

@@ -31,7 +31,7 @@ class MeshJoinPlan:
         within: EventDuration | None,
         start: Callable[[Sequence[GraphDefinition]], Consumer],
         *,
-        afresh: bool,
+        reset_state: bool,
     ) -> None:
         partitions = options.partitions or 1
         self.name = options.name
@@ -40,7 +40,7 @@ class MeshJoinPlan:
         self._within = within
         self._partitions = partitions
         self._options = options
-        self._afresh = afresh
+        self._reset_state = reset_state
         self._start = start
         self._work: Consumer | None = None
         with Graph() as graph:
@@ -65,7 +65,7 @@ class MeshJoinPlan:
         :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None: the tuple of both
         """
         wiring = OperatorWiring.of(self.name, lambda graph: self._local(graph).install(combine, sink), [sink])
-        wiring = replace(wiring, afresh=self._afresh, measure=_measure)
+        wiring = replace(wiring, reset_state=self._reset_state, measure=_measure)
         self._work = self._start(pipeline_tasks(self._options, wiring, self._keys))
         return self._work
 

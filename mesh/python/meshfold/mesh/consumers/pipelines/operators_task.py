@@ -62,7 +62,7 @@ class OperatorWiring:
     outputs: tuple[Route[Any], ...]
     routes: tuple[Route[Any], ...]
     #: whether a saved state that does not fit is dropped. Otherwise the consumer fails
-    afresh: bool = False
+    reset_state: bool = False
     #: returns further counters
     measure: Callable[[Graph], Mapping[str, int]] | None = None
     #: the inputs that a stage on event time reads
@@ -84,7 +84,7 @@ class OperatorWiring:
         build: Build,
         outputs: Iterable[Route[Any]] | None,
         *,
-        afresh: bool = False,
+        reset_state: bool = False,
         inputs: Iterable[Route[Any]] | None = None,
     ) -> OperatorWiring:
         """Call the function on an empty graph, to see what it installs. No actor starts.
@@ -134,7 +134,7 @@ class OperatorWiring:
                 inputs,
                 written,
                 routes,
-                afresh,
+                reset_state,
                 None,
                 timed,
                 inner,
@@ -200,7 +200,7 @@ def pipeline_spec(
         live_inputs=wiring.live_inputs,
         remote_ports=wiring.remote_ports,
         partitioner=partitioner,
-        resets_state=wiring.afresh,
+        resets_state=wiring.reset_state,
         start=options.reading(),
     )
 
@@ -233,7 +233,7 @@ class OperatorsTask(Task):
         self._attempts = StepAttempts(context, savepoints, hooks, actors.policies, listed_under)
         #: how many results of actors the next step may deliver
         self._results_max = 1
-        self._operators = SavedOperators(self._graph, context.saved, afresh=wiring.afresh)
+        self._operators = SavedOperators(self._graph, context.saved, reset_state=wiring.reset_state)
         if self._operators.dropped:
             self._counters["states_dropped"] += self._operators.dropped
         for route in self._routes:

@@ -43,13 +43,13 @@ class _Known(NamedTuple):
 class SavedOperators:
     """Restores the operators that are installed in a graph.
 
-    :param afresh: whether an operator whose state does not fit begins without one
+    :param reset_state: whether an operator whose state does not fit begins without one
     :raises WiringError, SchemaMismatch: if one does not fit
     """
 
-    def __init__(self, graph: Graph, saved: Mapping[str, bytes], *, afresh: bool) -> None:
+    def __init__(self, graph: Graph, saved: Mapping[str, bytes], *, reset_state: bool) -> None:
         self._graph = graph
-        self._afresh = afresh
+        self._reset_state = reset_state
         self._changes = StateChanges(graph)
         #: how many states were dropped because they did not fit
         self.dropped = 0
@@ -94,7 +94,7 @@ class SavedOperators:
 
     def _drop_or_refuse(self, name: str, why: str, cause: Exception | None = None) -> None:
         work = self._graph.name
-        if self._afresh:
+        if self._reset_state:
             _log.warning("%s resets the state of %s: %s", work, name, why)
             self.dropped += 1
             return
