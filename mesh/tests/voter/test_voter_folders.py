@@ -12,6 +12,7 @@ from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
 from meshfold.mesh.member.enrolment.init_mesh import init_mesh
 from meshfold.mesh.member.enrolment.invites import Invites
 from meshfold.mesh.member.enrolment.join_client import join
+from meshfold.mesh.node.arrival import ALONE_S
 from meshfold.mesh.protocol.members import INVITE_PUT, MEMBER_RETIRE, PutInvite, WhichMember
 from meshfold.mesh.transport.broker import EmbeddedServer
 from node_parts import parts_of
@@ -59,7 +60,9 @@ async def test_a_token_outlives_the_voter_that_made_it_and_is_used_once_over_all
 
 
 @pytest.mark.slow
-async def test_revoked_logins_reach_a_restarted_server_from_another_voter(tmp_path: Path) -> None:
+async def test_revoked_logins_reach_a_restarted_server_from_another_voter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with founded(tmp_path, *NAMES) as machines:
         accounts = machines.authority("hub").accounts
         await machines.join("guest")
@@ -72,6 +75,8 @@ async def test_revoked_logins_reach_a_restarted_server_from_another_voter(tmp_pa
         machines.server.stop()
         machines.server = EmbeddedServer.start(tmp_path / "server", accounts)
         await machines.start("hub", "hub-3")
+        # A guest that is disconnected while it waits for keys gets no answer. It must start alone, as outside tests.
+        monkeypatch.setattr("meshfold.mesh.node.arrival.ALONE_S", ALONE_S)
         async with asyncio.timeout(WAIT_S):
             while True:
                 try:
